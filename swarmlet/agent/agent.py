@@ -79,11 +79,11 @@ class Agent:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
         `on_session` is called with the node object and the managers whenever they change. `tls_info` returns
-        what to report of the node's certificate, `guests` the containers on the cluster's networks that do
-        not belong to a task; `describe_network` adds the rest of the network's part to a description. Call
-        `describe_again` when any of them changes. Without `tables` the endpoint table is not saved, and
-        without `probe_nodes` only the leader takes tasks out of it. The caller closes `runtime`, `link` and
-        `network`.
+        what to report of the node's certificate, `standalone_containers` the containers on the cluster's
+        networks that do not belong to a task; `describe_network` adds the rest of the network's part to a
+        description. Call `describe_again` when any of them changes. Without `tables` the endpoint table is
+        not saved, and without `probe_nodes` only the leader takes tasks out of it. The caller closes
+        `runtime`, `link` and `network`.
         """
         self._node_id = node_id
         self._runtime = runtime
@@ -164,7 +164,7 @@ class Agent:
 
     @property
     def cut_off_seconds(self) -> float:
-        """For how long there has been no session; 0 while there is one."""
+        """Seconds since there was last a session; 0 while there is one."""
         return 0.0 if self.cut_off_since is None else asyncio.get_running_loop().time() - self.cut_off_since
 
     @property
@@ -184,7 +184,10 @@ class Agent:
         self.describe_again()
 
     async def report_down(self, reason: str) -> None:
-        """Has the leader mark the node down, if it can be reached. Call it after `stop`. Raises NotFound."""
+        """Asks the leader to mark the node down, if it can be reached.
+
+        Call it after `stop`. Raises NotFound.
+        """
         self._readiness.reason = reason
         await self._readiness.report_reason()
 
@@ -440,7 +443,7 @@ class Agent:
                 await session.send(pb.AgentMessage(description=self._description))
 
     async def _describe(self) -> None:
-        """Raises NotReady."""
+        """Rebuilds the node's description. Raises NotReady."""
         self._describe_again.clear()
         description = pb.NodeDescription()
         description.CopyFrom(await self._readiness.describe() or self._description)
@@ -469,7 +472,7 @@ class Agent:
 
 
 async def _next_message(messages: AsyncIterator[pb.ManagerMessage], seconds: float) -> pb.ManagerMessage:
-    """Raises Unavailable when the stream has ended or nothing comes in time."""
+    """Returns the next message. Raises Unavailable when the stream has ended or nothing comes in time."""
     try:
         async with asyncio.timeout(seconds):
             message = await anext(messages, None)

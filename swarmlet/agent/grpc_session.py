@@ -50,7 +50,10 @@ class GrpcSession:
 
     @property
     def is_open(self) -> bool:
-        """A channel that has lost its connection is not used again: its certificate may be outdated."""
+        """Whether the channel is connected.
+
+        A channel that has lost its connection is not used again: its certificate may be outdated.
+        """
         return self._channel.get_state() is _State.READY
 
     def begin(self) -> None:

@@ -24,7 +24,7 @@ class LinkSession(Protocol):
 
 class ManagerLink(Protocol):
     def session(self) -> AbstractAsyncContextManager[LinkSession]:
-        """One attempt at one manager: the leader if known, else a random one.
+        """Opens a session with one manager: the leader if known, else a random one.
 
         Raises, here or from the session, NotLeader (with the leader's address if that manager knows it),
         NotFound (this node is not part of the swarm), Unavailable and other SwarmletErrors. The caller waits

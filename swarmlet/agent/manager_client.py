@@ -146,7 +146,7 @@ class ManagerClient:
             await _until_ended(call)
 
     def _dispatcher(self) -> Any:
-        """A stub whose calls can be awaited, whatever its type says.
+        """Returns a dispatcher stub, whose calls can be awaited whatever its type says.
 
         Calls beside the session must wait for a connection: the manager that asked for them is not told of a
         failure, and thousands of nodes may be asked, and connect, at once.
@@ -165,7 +165,7 @@ class ManagerClient:
 
     @asynccontextmanager
     async def session(self) -> AsyncGenerator[LinkSession, None]:
-        """One attempt; see `link.ManagerLink`."""
+        """Opens a session with one manager; see `link.ManagerLink`."""
         address = self._choose()
         self._present, self._leader = address, ""
         is_refused = False
@@ -198,7 +198,7 @@ class ManagerClient:
                 await channel.close(None)
 
     async def _begin(self, address: str) -> _Connection:
-        """Raises Unavailable."""
+        """Begins a session, on a standby connection if there is one. Raises Unavailable."""
         session = self._standby.take(address)
         if session is None and self._uses_stream:
             session = await self._connect_stream(address)
@@ -228,8 +228,9 @@ class ManagerClient:
         return connection
 
     async def _connect_grpc(self, address: str) -> GrpcSession:
-        """Raises Unavailable for a machine that is silent: an agent has only seconds to find a new leader.
+        """Connects with gRPC.
 
+        Raises Unavailable for a host that does not respond: an agent has only seconds to find a new leader.
         It may just be busy or far away, so the next attempt gets as much time as gRPC allows.
         """
         session = GrpcSession(self._channel(address), self._learn, self._closing)
@@ -246,7 +247,7 @@ class ManagerClient:
         return session
 
     async def _connect_stream(self, address: str) -> StreamSession | None:
-        """None if the session has to use gRPC. Raises Unavailable."""
+        """Connects with the TLS stream; returns None if the session has to use gRPC. Raises Unavailable."""
         loop = asyncio.get_running_loop()
         if self._dial is None or self._unreachable_until.pop(address, 0.0) > loop.time():
             return None
@@ -270,7 +271,10 @@ class ManagerClient:
         return None
 
     def _managers_that_may_lead(self) -> Sequence[str]:
-        """Empty if managers relay sessions: a new leader then has few connections to accept."""
+        """Returns the managers to keep standby connections to.
+
+        Empty if managers relay sessions: a new leader then has few connections to accept.
+        """
         return () if self._leader else self._addresses
 
     def _choose(self) -> str:

@@ -24,7 +24,10 @@ class Reporter:
         self._wake = asyncio.Event()
 
     def report(self, task_id: str, status: pb.TaskStatus) -> None:
-        """Takes over `status`, which must not be changed afterwards."""
+        """Queues the task's status for the manager.
+
+        Takes ownership of `status`, which must not be changed afterwards.
+        """
         self._unconfirmed[task_id] = status
         self._unsent[task_id] = None
         self._wake.set()
@@ -35,12 +38,12 @@ class Reporter:
         return not self._unconfirmed
 
     def forget(self, task_id: str) -> None:
-        """Call when the cluster does not know the task any more."""
+        """Drops the task's pending status. Call it when the cluster no longer knows the task."""
         self._unconfirmed.pop(task_id, None)
         self._unsent.pop(task_id, None)
 
     def restart(self) -> None:
-        """Call when a session begins: everything that is not confirmed is sent again."""
+        """Queues every unconfirmed status again. Call it when a session begins."""
         self._sequence = 0
         self._in_flight.clear()
         self._unsent = dict.fromkeys(self._unconfirmed)

@@ -89,19 +89,19 @@ class PortProbe:
         return False
 
     async def listening(self) -> list[str]:
-        """As `ClosedPorts.listening`."""
+        """Returns where the task listens, in the form of `ClosedPorts.listening`."""
         return await self._namespace.run(_listening)
 
 
 @asynccontextmanager
 async def probing(namespace: Path, address: str) -> AsyncIterator[PortProbe]:
-    """Raises NotFound or OSError."""
+    """Yields a probe for the ports in a task's network namespace. Raises NotFound or OSError."""
     with closing(await asyncio.to_thread(Namespace, namespace)) as entered:
         yield PortProbe(entered, address)
 
 
 def _listening() -> list[str]:
-    """Of the calling thread's namespace, without the sockets of the container's DNS resolvers."""
+    """Returns the listening TCP ports of this thread's namespace, except the container's DNS resolvers."""
     found: set[tuple[int, str]] = set()
     for path in filter(Path.exists, (Path("/proc/thread-self/net", name) for name in ("tcp", "tcp6"))):
         rows = (line.split(maxsplit=4) for line in path.read_text().splitlines()[1:])

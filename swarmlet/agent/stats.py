@@ -97,7 +97,7 @@ def _is_requested(task: pb.Task, requested: pb.StatsCall) -> bool:
 
 
 async def measure_tasks(machines: Sequence[TaskMachine]) -> dict[str, tuple[pb.Task, _Seen]]:
-    """By task id; without those that do not run, or cannot be measured."""
+    """Returns a measurement by task id; omits tasks that do not run, or cannot be measured."""
     seen = await asyncio.gather(*map(_poll, machines))
     return {m.task.id: (m.task, look) for m, look in zip(machines, seen, strict=True) if look}
 
@@ -118,7 +118,7 @@ def _cpus_used(before: _Seen, now: _Seen) -> float:
 
 
 def name_of(task: pb.Task) -> str:
-    """As users know it: by its service and slot, or node."""
+    """Returns the task's name as users know it: its service, and its slot or node."""
     return f"{task.service_name}.{place_of(task)}"
 
 

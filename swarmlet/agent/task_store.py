@@ -31,7 +31,7 @@ class TaskStore(Protocol):
     def load(self) -> list[pb.Task]: ...
 
     def put(self, task: pb.Task) -> None:
-        """Takes over `task`, which has no secrets in it."""
+        """Stores `task`, which has no secrets in it, and takes ownership of it."""
 
     def remove(self, task_id: str) -> None: ...
 

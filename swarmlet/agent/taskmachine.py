@@ -173,7 +173,10 @@ class TaskMachine:
         await self.controller.wait()
 
     async def _serve_adopted(self) -> None:
-        """An older version may have started the task unchecked. Its closed ports are only reported."""
+        """Serves an adopted task while checking its ports.
+
+        An older version may have started the task unchecked. Its closed ports are only reported.
+        """
         checking = asyncio.create_task(self._until_ports_open())
         try:
             await self._serve()

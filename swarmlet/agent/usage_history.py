@@ -71,7 +71,7 @@ class UsageHistory:
             since = until
 
     def series(self, service_id: str) -> pb.UsageSeries:
-        """Of one service's tasks here; without an id, of all."""
+        """Returns the usage history of one service's tasks on this node; without an id, of all tasks."""
         now = asyncio.get_running_loop().time()
         series, samples = pb.UsageSeries(), list(self._samples)
         position, traffic = 0, []
@@ -99,7 +99,7 @@ class UsageHistory:
         return series
 
     async def _measure(self) -> dict[str, list[float]]:
-        """By service: processor seconds since the last time, and bytes of memory."""
+        """Returns, by service, the CPU seconds since the last call and the bytes of memory."""
         started = (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING)
         machines = [m for m in self._worker.machines() if m.status.state in started][:TASKS_MAX]
         before, self._cpu_seconds = self._cpu_seconds, dict.fromkeys(m.task.id for m in machines)

@@ -306,7 +306,10 @@ class Worker:
 
 
 def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange) -> pb.ServiceEndpoints:
-    """A new entry, because others may still use the old one. Managers send only what changes in it."""
+    """Returns `entry` with the change applied, as a copy: others may still use the old one.
+
+    Managers send only what changes in it.
+    """
     endpoints = {endpoint.task_id: endpoint for endpoint in (*entry.endpoints, *change.endpoints)}
     for task_id in change.removed_task_ids:
         endpoints.pop(task_id, None)
@@ -319,7 +322,7 @@ def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange)
 
 
 def _slot_of(task: pb.Task) -> tuple[str, int]:
-    """By the service's name: a service that was removed and created again has the same volumes."""
+    """Returns the task's slot, by service name: a service that was recreated has the same volumes."""
     if task.one_off:
         return task.id, 0
     return task.service_name or task.service_id, task.slot
@@ -335,7 +338,7 @@ def _is_second_writer(task: pb.Task, other: pb.Task) -> bool:
 
 
 def _update(mine: dict[str, Any], removed: Sequence[str], added: dict[str, Any]) -> None:
-    """Removals first: one message may remove an object and add it again."""
+    """Applies removals, then additions: one message may remove an object and add it again."""
     for object_id in removed:
         mine.pop(object_id, None)
     mine.update(added)

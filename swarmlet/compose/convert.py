@@ -52,7 +52,7 @@ class Stack:
 
 
 def convert(project: Project, stack: str) -> Stack:
-    """Raises ComposeError with all errors of the project.
+    """Converts the project to a stack. Raises ComposeError with all errors of the project.
 
     These are invalid values, contradictions, undefined references and missing files.
     """

@@ -35,7 +35,10 @@ def describe(
     networks: Sequence[pb.Network],
     configs: Sequence[pb.Config],
 ) -> str:
-    """`networks` and `configs` must include all that the services use; configs with their data."""
+    """Returns the Compose file of a deployed stack.
+
+    `networks` and `configs` must include all that the services use; configs with their data.
+    """
     found = _Description(stack, services, networks, configs)
     described = {
         found.short(service.spec.name): found.service(to_docker(service.spec))
@@ -62,7 +65,7 @@ def changed(before: Any, after: Any, current: Any) -> Any:
 
 
 def _with_entries(before: list[Any], after: list[Any], current: list[Any]) -> list[Any]:
-    """`after`, with its unchanged entries as `current` has them."""
+    """Returns `after`, with its unchanged entries as `current` has them."""
     known, whole = ({repr(item) for item in items} for items in (before, current))
     # Lists of variables or ports are long, and their entries mostly need no search.
     partial = known - whole
@@ -139,7 +142,7 @@ class _Description:
         )
 
     def _routes(self, spec: Mapping[str, Any]) -> list[Any]:
-        """Their secrets and login services get the names that they have in the file."""
+        """Returns the routes, with their secrets and login services named as in the file."""
         routes: list[Any] = deepcopy(spec.get("EndpointSpec", {}).get("Routes", []))
         for options in (route.get("Options", {}) for route in routes):
             if secret := options.get("BasicAuth"):

@@ -127,7 +127,7 @@ class FieldType:
         return value
 
     def to_file(self, value: Any) -> Any:
-        """The reverse of `to_api`."""
+        """Converts a value of Docker's API to its form in a file: the reverse of `to_api`."""
         return value
 
 
@@ -302,7 +302,7 @@ class Size(FieldType):
         return int(value)
 
     def to_file(self, value: int) -> str:
-        """In the largest unit that gives a whole number."""
+        """Writes the size in the largest unit that gives a whole number."""
         unit = 0
         while value and value % 1024 == 0 and unit < len(_UNITS) - 1:
             value, unit = value // 1024, unit + 1
@@ -460,7 +460,7 @@ class Record(FieldType):
         return {key: item for key, item in found.items() if item is not BROKEN}
 
     def _unknown(self, key: str, item: Any, place: Location) -> ComposeError:
-        """In the words of Docker's client, and with what was probably meant."""
+        """Returns the error for an unknown key, in the words of Docker's client and with a suggestion."""
         reason = f"Additional property {key} is not allowed"
         odd, meant = odd_character(key), self._suggested_path(key, place)
         if odd:

@@ -70,7 +70,10 @@ def interpolate(document: Document, variables: Variables, findings: Diagnostics)
 
 
 def substitute(text: str, variables: Variables) -> str:
-    """Raises MissingVariable for `${NAME:?message}`, ValueError for an invalid `${`, and TooLarge."""
+    """Replaces the variables in the text.
+
+    Raises MissingVariable for `${NAME:?message}`, ValueError for an invalid `${`, and TooLarge.
+    """
     if "$" not in text:
         return text
     variables.budget.copies.use(text.count("$") + text.count("{") + text.count("}"), "variables and braces")
@@ -125,7 +128,7 @@ def substitute(text: str, variables: Variables) -> str:
 
 
 def _closing_braces(text: str, opening_or_closing: re.Pattern[str]) -> dict[int, int]:
-    """For the position after each opening brace, that of its closing brace."""
+    """Maps the position after each opening brace to that of its closing brace."""
     closings: dict[int, int] = {}
     opened: list[int] = []
     for found in opening_or_closing.finditer(text):

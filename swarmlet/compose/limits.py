@@ -28,7 +28,10 @@ class Quota:
         self._unit = unit
 
     def use(self, amount: int, cause: str = "") -> None:
-        """Raises TooLarge; `cause` is what has multiplied the amount, if anything."""
+        """Takes `amount` from the quota.
+
+        Raises TooLarge; `cause` is what has multiplied the amount, if anything.
+        """
         self.left -= amount
         if self.left < 0:
             raise TooLarge(f"the stack has more than {self.limit:,} {self._unit}{cause and f' ({cause})'}")
@@ -59,11 +62,11 @@ def located(place: str) -> Iterator[None]:
 
 
 def read_stream(stream: BinaryIO) -> bytes:
-    """No more than it takes to know that a file is too large: it may have no end."""
+    """Reads up to one byte more than a file may have: the stream may have no end."""
     return stream.read(FILE_BYTES_MAX + 1)
 
 
 def read_file(path: Path) -> bytes:
-    """Like `read_stream`. Raises OSError."""
+    """Reads a file with the limit of `read_stream`. Raises OSError."""
     with path.open("rb") as stream:
         return read_stream(stream)

@@ -25,7 +25,10 @@ _Dumper.add_representer(str, _Dumper.represent_text)
 
 
 def write(project: Project, *, interpolated: bool = True) -> str:
-    """`interpolated`: whether the project's variables were replaced, so that each `$` is literal."""
+    """Returns the project as YAML.
+
+    `interpolated`: whether the project's variables were replaced, so that each `$` is literal.
+    """
     return dump(project.content) if interpolated else _dumped(_listed(project.content))
 
 

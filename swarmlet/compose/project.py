@@ -122,7 +122,7 @@ class NoSuchFile(ComposeError):
 
 
 def read_bytes(path: Path, read_file: ReadFile) -> bytes:
-    """Raises NoSuchFile, ComposeError for a file that cannot be read, or TooLarge."""
+    """Reads a file. Raises NoSuchFile, ComposeError for a file that cannot be read, or TooLarge."""
     try:
         data = read_file(path)
     except OSError as error:
@@ -134,7 +134,7 @@ def read_bytes(path: Path, read_file: ReadFile) -> bytes:
 
 
 def read_text(path: Path, read_file: ReadFile) -> str:
-    """Like read_bytes."""
+    """Reads and decodes a file. Raises like `read_bytes`."""
     try:
         return decode(read_bytes(path, read_file), str(path))
     except ValueError as error:

@@ -93,7 +93,7 @@ class Routes(Items):
         return self.merge(base, own)
 
     def to_api(self, value: list[Written]) -> list[Any]:
-        """In the order in which they are stored."""
+        """Converts the routes, sorted as they are stored: by host and path."""
         return sorted(super().to_api(value), key=lambda route: (route["Host"], route.get("Path", "")))
 
 

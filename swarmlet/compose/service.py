@@ -53,7 +53,10 @@ class ServiceConverter:
         self._extras = schema.EXTRAS.to_api(self._extension)
 
     def spec(self) -> dict[str, Any]:
-        """Contradictions and undefined references are added to the project's findings."""
+        """Returns the service's spec in Docker's JSON.
+
+        Contradictions and undefined references are added to the project's findings.
+        """
         labels = self._project.labels(self._deploy.get("labels"))
         deploy = schema.DEPLOY.to_api(self._deploy)
         return {
@@ -130,7 +133,7 @@ class ServiceConverter:
         return {"ReplicatedJob": job}
 
     def _routes(self) -> list[dict[str, Any]] | None:
-        """Their secrets and login services get the names that they have in the swarm."""
+        """Returns the routes, with their secrets and login services named as in the swarm."""
         routes: list[dict[str, Any]] | None = self._extras.get("Routes")
         for options in (route.get("Options", {}) for route in routes or ()):
             if (secret := options.get("BasicAuth")) in self._project.section("secrets"):
@@ -264,7 +267,10 @@ def _given(**values: Any) -> dict[str, Any] | None:
 
 
 def _mount(volume: Mapping[str, Any], project: Project) -> dict[str, Any]:
-    """Raises ValueError for options of another mount type, and for an undeclared volume."""
+    """Converts a `volumes` entry to a mount.
+
+    Raises ValueError for options of another mount type, and for an undeclared volume.
+    """
     kind = volume.get("type", "volume")
     source = volume.get("source", "")
     for other in ("bind", "volume", "tmpfs"):

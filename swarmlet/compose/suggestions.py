@@ -21,7 +21,7 @@ def nearest(key: str, known: Iterable[str]) -> str:
 
 
 def _plain(key: str) -> str:
-    """`dependsOn` and `Depends-On` are both meant to be `depends_on`."""
+    """Normalizes a key: `dependsOn` and `Depends-On` both become `depends_on`."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])|[\s-]+", "_", key.strip()).lower()
 
 

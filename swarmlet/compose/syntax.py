@@ -126,7 +126,7 @@ class Hosts(Items):
         return found
 
     def to_api(self, value: list[str]) -> list[str]:
-        """Lines as in /etc/hosts."""
+        """Converts the entries to lines as in /etc/hosts."""
         return [f"{address} {host}" for host, _, address in (entry.partition(":") for entry in value)]
 
     def to_file(self, value: list[str]) -> list[str]:
@@ -195,18 +195,24 @@ class Ports(Items):
         return [port for entry in entries for port in (entry if isinstance(entry, list) else [entry])]
 
     def merge(self, base: list[dict[str, Any]], later: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """By published port and protocol. Docker ignores the protocol, and loses 53/tcp beside 53/udp."""
+        """Merges by published port and protocol.
+
+        Docker ignores the protocol, and loses 53/tcp beside 53/udp.
+        """
         found = {_published_as(port): port for port in (*base, *later)}
         return [found[key] for key in sorted(found)]
 
     def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Compose keeps two targets for one published port, and then cannot start the service."""
+        """Merges by published port and host address.
+
+        Compose keeps two targets for one published port, and then cannot start the service.
+        """
         found = {(_published_as(port), _own_address(port)): port for port in (*base, *own)}
         return [found[key] for key in sorted(found)]
 
 
 def _own_address(port: dict[str, Any] | str) -> str:
-    """In host mode, each address of the host has a port of that number."""
+    """Returns the host address of a host-mode port, else empty. Each address has its own port of a number."""
     return port.get("host_ip", "") if isinstance(port, dict) and port.get("mode") == "host" else ""
 
 
@@ -267,7 +273,7 @@ def _long_port(port: pb.PortConfig) -> dict[str, Any]:
 
 
 def split_volume(spec: str) -> dict[str, Any]:
-    """`[SOURCE:]TARGET[:OPTIONS]` in its long form. Raises ValueError."""
+    """Expands `[SOURCE:]TARGET[:OPTIONS]` to its long form. Raises ValueError."""
     parts = spec.split(":")
     if "" in parts:
         raise ValueError("empty section between colons")

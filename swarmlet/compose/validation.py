@@ -23,7 +23,7 @@ from swarmlet.control.validation.service_spec import fill_defaults, validate_ser
 
 
 def validate(project: Project, stack: Stack) -> None:
-    """Raises ComposeError with all errors."""
+    """Validates the stack's services, networks, secrets and configs. Raises ComposeError with all errors."""
     for name, service in stack.services.items():
         _try(project, ("services", name), f"service {name}", _validate_service, service)
     project = replace(project, stack=stack.name)

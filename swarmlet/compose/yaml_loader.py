@@ -130,7 +130,7 @@ class Document:
 
 
 def dotted(path: KeyPath) -> str:
-    """`services.web.ports.0`, the path as Docker writes it."""
+    """Returns the path as Docker writes it: `services.web.ports.0`."""
     return ".".join(str(part) for part in path)
 
 
@@ -204,7 +204,7 @@ def _measure(text: str, budget: Budget) -> bool:
 
 
 def _first_document(loader: Any) -> tuple[yaml.Node | None, int]:
-    """Its root, and the line of the next document: 0 if there is none, or an empty one."""
+    """Returns the first document's root, and the next one's line: 0 if there is none, or it is empty."""
     root = loader.get_node() if loader.check_node() else None
     try:
         has_next = root is not None and isinstance(loader.get_event(), yaml.DocumentStartEvent)

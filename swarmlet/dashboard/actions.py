@@ -83,7 +83,7 @@ async def act(request: web.Request) -> web.Response:
 
 
 def _noted(body: Mapping[str, Any]) -> str:
-    """For the log: in short, and without what may be a secret."""
+    """Returns the request body for the log, shortened and without what may be a secret."""
     shown = {key: _HIDDEN if key in _SECRET else value for key, value in body.items() if key != "do"}
     text = json.dumps(shown, ensure_ascii=False)
     return text if len(text) <= _NOTED_MAX else f"{text[:_NOTED_MAX]}{_HIDDEN}"
@@ -93,7 +93,7 @@ def _noted(body: Mapping[str, Any]) -> str:
 
 
 async def _written(change: Callable[[], Awaitable[Any]]) -> Warnings:
-    """The warnings of `change`, which reads and writes an object; tried again after a conflict."""
+    """Runs `change`, which reads and writes an object, and returns its warnings. Retries after a conflict."""
     for _ in range(_ATTEMPTS - 1):
         with contextlib.suppress(Conflict):
             return list((await change()).warnings)
@@ -134,7 +134,7 @@ async def _scale(requested: ActionRequest) -> Warnings:
 
 
 async def _update(requested: ActionRequest) -> Warnings:
-    """Another image, other variables, or both: one rollout."""
+    """Changes the service's image, variables or both in one rollout."""
     image = text_in(requested.body, "image")
     changed, removed = requested.body.get("set", {}), requested.body.get("remove", [])
     if not isinstance(changed, dict) or not isinstance(removed, list):
@@ -182,7 +182,7 @@ async def _restart(requested: ActionRequest) -> Warnings:
 
 
 async def _update_node(requested: ActionRequest) -> Warnings:
-    """Another availability or role."""
+    """Changes the node's availability or role."""
     availabilities, roles = by_word(pb.NodeAvailability), by_word(pb.NodeRole)
     availability, role = text_in(requested.body, "availability"), text_in(requested.body, "role")
     if (availability and availability not in availabilities) or (role and role not in roles):
@@ -218,7 +218,7 @@ def _removing(kind: str) -> Action:
 
 
 async def _remove_stack(requested: ActionRequest) -> Warnings:
-    """All but the networks that tasks are still on when `until_ended` gives up."""
+    """Removes the stack, except networks that tasks are still on when `until_ended` gives up."""
     stack, control = text_in(requested.body, "id"), requested.control
     filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
     found = {

@@ -29,7 +29,10 @@ log = structlog.get_logger(__name__)
 def make_application(
     node: Node, authenticator: Authenticator, assets: Assets, names: Collection[str]
 ) -> web.Application:
-    """`names` are the host names that it accepts, besides addresses and localhost."""
+    """Builds the dashboard's web application.
+
+    `names` are the host names that it accepts, besides addresses and localhost.
+    """
     application = web.Application(middlewares=[guard(names), _answering], client_max_size=BODY_BYTES_MAX)
     application[PARTS] = AppState(node, authenticator, assets, Feed(node), UsagePoller(node), Plots(node))
     application.on_response_prepare.append(sign)
@@ -112,7 +115,7 @@ async def _logout(request: web.Request) -> web.Response:
 
 
 async def _page(request: web.Request) -> web.Response:
-    """The same document for every address: its script reads it."""
+    """Serves the same document for every URL; its script reads the URL."""
     response = _served(request, request.app[PARTS].assets["index.html"])
     # It may find out which other manager is there, once this one is not.
     others = " ".join(["'self'", *(page["url"] for page in await other_pages(request))])

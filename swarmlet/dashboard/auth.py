@@ -94,7 +94,7 @@ class Authenticator:
         return handoff_tokens.write(found, key)
 
     async def _continue(self, found: HandoffToken) -> str:
-        """Another manager's session goes on here, for as long as it would have there."""
+        """Continues another manager's session here, with the same expiry."""
         if found.number in self._ended or found.session in self._ended:
             raise Unauthenticated(REFUSED)
         self._end(found.number, found.ends)

@@ -30,7 +30,7 @@ class BackupProblems:
                 self._jobs[service.id] = deepcopy(service_job(service))
 
     def problems(self, now: float) -> Iterator[Problem]:
-        """None while schedules are paused: that is a problem of its own."""
+        """Yields failed and overdue backups; none while schedules are paused, which is its own problem."""
         for job in () if self._is_paused else self._jobs.values():
             is_overdue = job.is_overdue(datetime.fromtimestamp(now, UTC))
             if job.status.error or is_overdue:

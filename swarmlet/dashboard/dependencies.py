@@ -44,7 +44,7 @@ class PageProgress:
         await cancel(*self._watching.values())
 
     def report(self, text: str) -> None:
-        """The page has shown the plan."""
+        """Does nothing: the page has shown the plan."""
 
     def warn(self, text: str) -> None:
         self.warnings.append(text)

@@ -55,7 +55,10 @@ async def current_user(request: web.Request) -> web.Response:
 
 
 async def inspect(request: web.Request) -> web.Response:
-    """Docker's JSON. Variables often hold passwords, so a viewer gets only their names."""
+    """Responds with the object in Docker's JSON.
+
+    Variables often hold passwords, so a viewer gets only their names.
+    """
     kind = request.match_info["kind"]
     if kind not in ROWS:
         raise NotFound("no such kind of object")
@@ -73,7 +76,7 @@ async def inspect(request: web.Request) -> web.Response:
 
 
 def _hide(value: Any) -> None:
-    """The values of variables and of drivers' options, which may be passwords, and what is in configs."""
+    """Masks the values of variables and driver options, which may be passwords, and the data of configs."""
     if isinstance(value, list):
         for item in value:
             _hide(item)
@@ -119,7 +122,7 @@ async def history(request: web.Request) -> web.Response:
 
 
 def _difference_lines(changes: Iterable[Difference], *, shows_variables: bool) -> list[tuple[str, str]]:
-    """Each with its sign, "-" or "+"."""
+    """Returns the lines of a diff, each with its sign, "-" or "+"."""
     lines = []
     for change in changes:
         name = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
@@ -211,7 +214,7 @@ async def routes(request: web.Request) -> web.Response:
 
 
 async def volume_sizes(request: web.Request) -> web.Response:
-    """Bytes by node id and volume name. Slow: the engines look at every file."""
+    """Responds with bytes by node id and volume name. Slow: the engines look at every file."""
     control = await control_of(request)
     nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
     hostnames = {node.id: node.description.hostname for node in nodes}

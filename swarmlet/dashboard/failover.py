@@ -36,7 +36,10 @@ async def other_pages(request: web.Request) -> list[Row]:
 
 
 def _host_of(manager: pb.Node, own_name: str, requested: str) -> str:
-    """If the page of manager "one" was opened as one.example.com, that of "two" is at two.example.com."""
+    """Returns the host at which a browser reaches that manager's dashboard.
+
+    If the page of manager "one" was opened as one.example.com, that of "two" is at two.example.com.
+    """
     name, _, domain = requested.partition(".")
     found = manager.manager_status.addr
     if name == own_name and manager.description.hostname:

@@ -73,7 +73,7 @@ class Feed(SharedPoller):
 
     @property
     def problems(self) -> list[Problem] | None:
-        """The present ones, inside of `wanted`; None until the cluster has been read."""
+        """The current problems, while the feed is in use; None until the cluster has been read."""
         return self._view_model.problems if self._era else None
 
     async def frames(self, seen: str = "") -> AsyncGenerator[Frame, None]:
@@ -119,7 +119,7 @@ class Feed(SharedPoller):
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _watch(self) -> None:
-        """Everything, from this manager's own state: also when there is no majority."""
+        """Watches the whole cluster in this manager's own state, which also works without a quorum."""
         while True:
             try:
                 request = pb.WatchRequest(kinds=_KINDS)

@@ -36,7 +36,7 @@ def job_problem(job: Row, health: Health, tasks: Collection[Row], now: float) ->
 
 
 def _last_outcome(job: Row, health: Health, tasks: Collection[Row]) -> tuple[Row | None, float]:
-    """Of the newest run that has failed or succeeded: its last failed task, or else when it succeeded."""
+    """Returns the outcome of the newest finished run: its last failed task, or else when it succeeded."""
     runs: defaultdict[int, list[Row]] = defaultdict(list)
     for task in tasks:
         runs[task["iteration"]].append(task)

@@ -226,7 +226,7 @@ def _failure(image: str, reason: str) -> str:
 
 
 def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
-    """`tasks` are the last ones known to run there."""
+    """Returns the problem of a node that is not ready. `tasks` are the last ones known to run there."""
     if node["state"] == "ready" or (node["state"] != "down" and now - node["since"] < START_SECONDS):
         return None
     is_down = node["state"] == "down"
@@ -262,7 +262,7 @@ def disk_problem(node: Row) -> Problem | None:
 
 
 def certificate_problem(certificate: Row, now: float) -> Problem | None:
-    """Of one that routes use: missing, not renewed, or near its end."""
+    """Returns the problem of a certificate that routes use: missing, not renewed, or about to expire."""
     name, error, not_after = certificate["name"], certificate["error"], certificate["notAfter"]
 
     def problem(severity: str, title: str, since: float) -> Problem:
@@ -323,7 +323,7 @@ def manager_problems(standing: Row, names: dict[str, str], covered: Collection[s
 
 
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:
-    """Worst first, and among equals the newest."""
+    """Sorts the problems: worst first, and among equals the newest."""
     return sorted(
         problems, key=lambda p: (_SEVERITIES.index(p.severity), _KINDS.index(p.kind), -p.since, p.title)
     )

@@ -61,7 +61,7 @@ async def pass_of(request: web.Request) -> str:
 
 
 async def control_of(request: web.Request, options: CallOptions = CallOptions()) -> ControlInterface:
-    """Control, limited to the user's permissions. Raises Unauthenticated."""
+    """Returns control, limited to the user's permissions. Raises Unauthenticated."""
     access = await access_of(request)
     control = request.app[PARTS].node.control(replace(options, author=author_of(access)))
     return PermittedControl(control, access)
@@ -87,7 +87,10 @@ async def body_of(request: web.Request, access: pb.AccessToken | None = None) ->
 
 
 def text_in(body: dict[str, Any], key: str, *, length_max: int = 4096) -> str:
-    """Raises InvalidArgument for another type, or a text that is too long."""
+    """Returns a text field of the body.
+
+    Raises InvalidArgument for another type, or a text that is too long.
+    """
     value = body.get(key, "")
     if not isinstance(value, str) or len(value) > length_max:
         raise InvalidArgument(f"{key}: expected a text of up to {length_max} characters")
@@ -95,7 +98,10 @@ def text_in(body: dict[str, Any], key: str, *, length_max: int = 4096) -> str:
 
 
 def number_in(body: dict[str, Any], key: str, *, least: int = 0, most: int = 2**31) -> int:
-    """Raises InvalidArgument for anything but a whole number within the limits."""
+    """Returns a number field of the body.
+
+    Raises InvalidArgument for anything but a whole number within the limits.
+    """
     value = body.get(key)
     if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= most:
         raise InvalidArgument(f"{key}: expected a whole number from {least} to {most}")

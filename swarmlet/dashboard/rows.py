@@ -150,7 +150,7 @@ def _written_volumes(service: pb.Service) -> list[str]:
 
 
 def _replicas(mode: pb.ServiceMode) -> int | None:
-    """None where every node has one."""
+    """Returns the desired number of tasks; None for a global service or job."""
     if mode.HasField("replicated"):
         return mode.replicated.replicas
     if mode.HasField("replicated_job"):
@@ -206,7 +206,7 @@ def network_row(network: pb.Network) -> Row:
 
 
 def file_row(value: pb.Secret | pb.Config) -> Row:
-    """For a secret or a config, without its data."""
+    """Returns the row of a secret or config, without its data."""
     return {
         "id": value.id,
         "name": value.spec.name,

@@ -51,7 +51,7 @@ class Certificate:
 
     @property
     def fingerprint(self) -> str:
-        """In the form that browsers show."""
+        """The SHA-256 fingerprint, in the form that browsers show."""
         return split_certificates(self.chain_pem)[0].fingerprint(SHA256()).hex(":").upper()
 
 
@@ -93,7 +93,10 @@ class Dashboard:
         self._starting = asyncio.Lock()
 
     async def start(self) -> None:
-        """Raises InvalidArgument or FailedPrecondition for an address that cannot be served."""
+        """Starts serving if an address was set.
+
+        Raises InvalidArgument or FailedPrecondition for an address that cannot be served.
+        """
         if self._address not in ("", NOWHERE):
             # The local socket is served already, so somebody may have asked for a link.
             async with self._starting:
@@ -156,7 +159,7 @@ class Dashboard:
         log.info("the dashboard is served", address=join_address(host, port))
 
     async def _certify(self) -> None:
-        """New connections have the certificate of now."""
+        """Loads the current certificate for new connections."""
         if self._get_certificate is None:
             raise FailedPrecondition("the dashboard needs a certificate to be served to other hosts")
         found = await self._get_certificate()
@@ -175,7 +178,7 @@ class Dashboard:
 
 
 def _load(context: ssl.SSLContext, certificate: Certificate) -> None:
-    """By a file that is in memory alone, since OpenSSL takes keys from files. Raises FailedPrecondition."""
+    """Loads the certificate through an in-memory file, as OpenSSL needs a file. Raises FailedPrecondition."""
     file = os.memfd_create("certificate")
     try:
         os.write(file, certificate.key_pem + b"\n" + certificate.chain_pem)

@@ -62,7 +62,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
         await socket.close()
 
     async def check() -> None:
-        """A shell does not outlive the right to it."""
+        """Closes the shell once its user is no longer authenticated."""
         try:
             while True:
                 await asyncio.sleep(_CHECK_SECONDS)
@@ -92,7 +92,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
 
 
 def _size(rows: str, columns: str) -> pb.TerminalSize:
-    """Raises InvalidArgument."""
+    """Parses a terminal size. Raises InvalidArgument."""
     if not all(
         text.isdecimal() and len(text) < 5 and 0 < int(text) <= _CELLS_MAX for text in (rows, columns)
     ):

@@ -109,7 +109,7 @@ def _project(text: str) -> Project:
 
 
 def _no_file(path: Path) -> NoReturn:
-    """A file that is named would be the manager's own."""
+    """Refuses to read a file: the path would be one on the manager."""
     if path.name == ".env":
         raise FileNotFoundError
     raise PermissionError(1, "files cannot be read from a page; write the file's content under `content`")

@@ -135,7 +135,7 @@ class ViewModel:
         return ",".join(parts)
 
     def snapshot(self) -> str:
-        """Everything, as JSON; at least as new as the last `changes`."""
+        """Returns the whole view as JSON; at least as new as the last `changes`."""
         rows = ",".join(f'"{kind}":[{",".join(texts.values())}]' for kind, texts in self._texts.items())
         return (
             f'"snapshot":true,"set":{{{rows}}},"standing":{dumps(self.standing)},"problems":{self._problems}'

@@ -17,7 +17,7 @@ def volume_problems(
     nodes: Mapping[str, Row],
     claims: Iterable[Row],
 ) -> Iterator[Problem]:
-    """At most one for each service. A claim settles which copy of a volume counts."""
+    """Yields at most one volume problem for each service. A claim settles which copy of a volume counts."""
     unnamed: defaultdict[str, list[Row]] = defaultdict(list)
     for node in nodes.values():
         for volume in (volume for volume in node["unnamed"] if volume["hasData"]):

@@ -103,7 +103,7 @@ class _Tab:
             pass
 
     async def _check(self) -> None:
-        """A tab does not outlive the right to it; and has a pass for the case that this manager is lost."""
+        """Renews the tab's pass for failover, and closes the socket once the user is logged out."""
         passed_at = -math.inf
         while True:
             try:
@@ -120,7 +120,10 @@ class _Tab:
             await asyncio.sleep(_CHECK_SECONDS)
 
     def _take(self, text: str) -> None:
-        """Raises ValueError, KeyError or InvalidArgument for what makes no sense."""
+        """Starts or stops the stream that a message names.
+
+        Raises ValueError, KeyError or InvalidArgument if invalid.
+        """
         requested = json.loads(text)
         if not isinstance(requested, dict):
             raise InvalidArgument("expected a JSON object")
@@ -203,7 +206,7 @@ class _Tab:
 
 
 def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:
-    """Raises InvalidArgument."""
+    """Builds the log request for what a page asks for. Raises InvalidArgument."""
     found = dict(requested)
     stack = text_in(found, "stack")
     options = pb.LogOptions(stdout=True, stderr=True, tail=number_in(found, "tail", least=-1))
@@ -216,7 +219,7 @@ def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:
 
 
 async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Messages:
-    """Lines as they come, in batches; of more than are taken the newest, and how many are missing."""
+    """Yields lines in batches. If the client falls behind, keeps the newest and says how many are missing."""
     waiting: deque[list[Any]] = deque()
     warnings: list[str] = []
     left_out = letters = 0

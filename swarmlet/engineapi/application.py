@@ -115,7 +115,7 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
 
 
 async def _shield_changes(handler: Handler, request: web.Request) -> web.StreamResponse:
-    """A change is made also when the client does not wait for the answer, as Docker makes it."""
+    """Completes a change even if the client does not wait for the response, as Docker does."""
 
     author = identify(request)
 

@@ -93,7 +93,7 @@ def _object(given: dict[str, Any], key: str) -> dict[str, Any]:
 
 
 async def _name_local_networks(engine: Engine, control: ControlInterface, given: dict[str, Any]) -> None:
-    """In the place of the swarm's networks that the engine does not know, by their ids or not yet.
+    """Substitutes local networks for those of the swarm that the engine does not know, by id or at all.
 
     Raises PermissionDenied where only tasks may be.
     """
@@ -111,7 +111,10 @@ async def _name_local_networks(engine: Engine, control: ControlInterface, given:
 async def _find_local_network(
     engine: Engine, control: ControlInterface, reference: str
 ) -> dict[str, Any] | None:
-    """None for the engine's own networks, and for those that may be made before the container starts."""
+    """Returns the local network that stands for a network of the swarm.
+
+    None for the engine's own networks, and for those that may be made before the container starts.
+    """
     if (
         SWARM_ID.fullmatch(reference)
         and (local_network := await find_local_network(engine, reference)) is not None
@@ -127,7 +130,7 @@ async def _find_local_network(
 async def _create_then_connect(
     request: web.Request, engine: Engine, given: dict[str, Any], places: dict[str, Any], first: str
 ) -> web.Response:
-    """On its first network, and then on the others: the engine takes one at a time."""
+    """Creates the container on its first network, then connects the rest: the engine takes one at a time."""
     given["NetworkingConfig"] = {"EndpointsConfig": {first: places.pop(first)}}
     version = version_of(request)
     parameters = {key: text for key, text in request.query.items() if key in ("name", "platform")}

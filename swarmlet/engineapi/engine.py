@@ -107,7 +107,7 @@ ENGINES = web.AppKey("engines", dict[str, Engine])
 
 
 def engine_or_none(request: web.Request) -> Engine | None:
-    """None on a node without one."""
+    """Returns the node's engine; None if it has none."""
     url = node_of(request).engine_url
     if not url:
         return None
@@ -118,7 +118,7 @@ def engine_or_none(request: web.Request) -> Engine | None:
 
 
 def engine_of(request: web.Request, kind: str) -> Engine:
-    """For requests that only an engine can answer; raises NoEngine."""
+    """Returns the node's engine, for requests that only an engine can answer. Raises NoEngine."""
     engine = engine_or_none(request)
     if engine is None:
         raise NoEngine(

@@ -171,7 +171,10 @@ def _is_of_local_network(event: Event) -> bool:
 
 
 async def _to_swarm_event(event: Event, engine: Engine, local_networks: dict[str, str]) -> Event | None:
-    """None for the creation and removal of the network, which the swarm's own events report."""
+    """Rewrites a local network's event as one of the swarm's network.
+
+    None for the creation and removal of the network, which the swarm's own events report.
+    """
     if event.get("Action") not in ("connect", "disconnect"):
         return None
     local_network_id, attributes = event["Actor"].get("ID", ""), event["Actor"]["Attributes"]

@@ -39,7 +39,7 @@ async def task_logs(request: web.Request) -> web.StreamResponse:
 
 
 def _options(request: web.Request) -> pb.LogOptions:
-    """Raises InvalidArgument."""
+    """Parses the log options in the query. Raises InvalidArgument."""
     options = pb.LogOptions(
         follow=flag(request, "follow"),
         stdout=flag(request, "stdout"),
@@ -108,7 +108,7 @@ def _line(line: pb.LogLine, *, has_time: bool, has_details: bool) -> bytes:
 
 
 def _joined(lines: Iterable[tuple[int, bytes]], *, is_framed: bool) -> bytes:
-    """A frame has one line: clients format each as one."""
+    """Joins log lines. If framed, each gets its own frame: clients format a frame as one line."""
     return b"".join(
         _FRAME_HEAD.pack(stream, len(text)) + text if is_framed else text for stream, text in lines
     )

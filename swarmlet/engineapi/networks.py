@@ -65,7 +65,7 @@ async def _swarm_networks(request: web.Request, filters: list[pb.Filter]) -> lis
 async def _worker_networks(
     request: web.Request, engine: Engine, filters: list[pb.Filter]
 ) -> list[dict[str, Any]]:
-    """Workers know the networks that they have."""
+    """Lists the networks on a worker, which knows only those that its engine has."""
     # The engine has another id, driver and scope for these.
     desired = {each.key: list(each.values) for each in filters}
     ids, drivers, scopes = (desired.pop(key, ()) for key in ("id", "driver", "scope"))
@@ -179,7 +179,7 @@ async def create(request: web.Request) -> web.StreamResponse:
 
 
 async def _create_local(request: web.Request, engine: Engine, given: dict[str, Any]) -> web.StreamResponse:
-    """Unless there is one of that name, here or in the swarm."""
+    """Creates a network on the engine, unless the engine or the swarm has one of that name."""
     if name := str(given.get("name") or ""):
         with contextlib.suppress(FailedPrecondition, NotFound, Unavailable):
             found = (await control_of(request).get_network(pb.GetNetworkRequest(reference=name))).network

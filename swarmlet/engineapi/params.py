@@ -45,7 +45,10 @@ class TooLarge(SwarmletError):
 
 
 def flag(request: web.Request, name: str) -> bool:
-    """Go's clients send 1, Python's True; any value that does not mean no counts as yes."""
+    """Parses a boolean query parameter.
+
+    Go's clients send 1, Python's True; any value that does not mean no counts as yes.
+    """
     return is_true(request.query.get(name, ""))
 
 
@@ -54,7 +57,7 @@ def is_true(text: str) -> bool:
 
 
 def strict_flag(request: web.Request, name: str) -> bool:
-    """For the few flags that Docker parses strictly."""
+    """Parses one of the few boolean query parameters that Docker parses strictly."""
     text = request.query.get(name, "")
     if text not in _STRICT:
         raise InvalidArgument(f"invalid value for {name}: {text}")

@@ -48,7 +48,10 @@ def identify(request: web.Request) -> Awaitable[pb.Author]:
 
 
 def _container_ids(pid: int | None) -> list[str]:
-    """Those in the names of the process's control groups, outermost first. Not all need be this engine's."""
+    """Returns the container ids in the names of the process's control groups, outermost first.
+
+    Not all need be this engine's.
+    """
     if not pid:
         return []
     try:

@@ -89,7 +89,7 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
 
 
 def _preserve_equivalent_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
-    """Parts that mean what they meant stay as they are written.
+    """Keeps the stored form of parts of the spec whose meaning has not changed.
 
     Some clients read a spec with its defaults and send them back: tasks need not be replaced for that.
     """
@@ -103,7 +103,7 @@ def _preserve_equivalent_fields(requested: pb.ServiceSpec, current: pb.ServiceSp
 
 
 def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
-    """With what was left out, and without what says nothing."""
+    """Returns the spec with defaults filled in, and without values that have no effect."""
     meant = with_defaults(pb.Service(spec=spec)).spec
     task = meant.task_template
     if task.runtime == "container":
@@ -135,6 +135,6 @@ def _has(message: Message, name: str) -> bool:
 
 
 def _known(requested: Iterable[M], current: Iterable[M], key: Callable[[M], object]) -> Iterator[tuple[M, M]]:
-    """Every entry that there was before, with the one that it was."""
+    """Pairs each requested entry with the current one of the same key, if there is one."""
     before = {key(entry): entry for entry in current}
     return ((entry, before[key(entry)]) for entry in requested if key(entry) in before)

@@ -38,7 +38,7 @@ _HIJACKING = re.compile(r"/(containers/[^/]+/attach|exec/[^/]+/start)")
 
 
 async def send_to_engine(request: web.Request) -> web.StreamResponse:
-    """For every request that nothing else here answers. A node without an engine refuses it."""
+    """Forwards a request that no other handler matches to the engine. A node without one refuses it."""
     kind = request.match_info["path"].strip("/").partition("/")[0]
     if kind in _OF_THE_SWARM or (kind not in _OF_ENGINES and engine_or_none(request) is None):
         return refusal(404, "page not found")

@@ -41,7 +41,10 @@ async def create(word: str, request: web.Request) -> web.Response:
 
 
 async def update(word: str, request: web.Request) -> web.Response:
-    """Other data makes a new version of the object, to which the services that use it are updated."""
+    """Updates a secret or config.
+
+    Other data makes a new version of the object, to which the services that use it are updated.
+    """
     current = {f"{word}_id": request.match_info["id"], "version": object_version(request, word)}
     spec: Any = await message_of(request, _SPECS[word])
     # Of Docker's commands, only `stack deploy` sends data for an existing object.

@@ -128,7 +128,10 @@ def _shown(request: web.Request, service: pb.Service) -> dict[str, Any]:
 
 
 def _shown_endpoint(service: pb.Service) -> dict[str, Any]:
-    """Docker has none without ports and networks, and an entry without an address for networks like host."""
+    """Returns the service's endpoint as Docker shows it.
+
+    Docker has none without ports and networks, and an entry without an address for networks like host.
+    """
     endpoint = deepcopy(service.endpoint)
     networks = [each.target for each in service.spec.task_template.networks]
     if not (endpoint.ports or endpoint.virtual_ips or networks):

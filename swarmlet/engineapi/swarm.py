@@ -110,7 +110,7 @@ async def init(request: web.Request) -> web.Response:
 
 
 async def _complete(request: web.Request, spec: pb.ClusterSpec) -> None:
-    """What the spec has beyond the options that a swarm is made with, such as labels."""
+    """Applies what the spec has beyond the options that a swarm is created with, such as labels."""
     control = control_of(request)
     cluster = (await control.get_cluster(pb.GetClusterRequest())).cluster
     desired = pb.ClusterSpec()
@@ -121,7 +121,7 @@ async def _complete(request: web.Request, spec: pb.ClusterSpec) -> None:
 
 
 def _cluster_spec(given: object) -> pb.ClusterSpec:
-    """Docker has one name for all, which clients may leave out."""
+    """Parses the cluster's spec. Clients may omit the name, which is the same for all of Docker's swarms."""
     spec = from_docker(pb.ClusterSpec, given)
     spec.name = spec.name or CLUSTER_NAME
     return spec
@@ -170,13 +170,16 @@ async def unlock(request: web.Request) -> web.Response:
 
 
 def _listen_address(given: dict[str, Any]) -> str:
-    """Empty for what clients send if their user has said nothing: the daemon's own address applies then."""
+    """Returns the request's ListenAddr.
+
+    Empty for what clients send if their user has said nothing: the daemon's own address applies then.
+    """
     address = _text(given, "ListenAddr")
     return "" if address in ("0.0.0.0", f"0.0.0.0:{DEFAULT_PORT}") else address
 
 
 def _data_path_address(given: dict[str, Any]) -> str:
-    """Empty for the advertised address, which some clients repeat here."""
+    """Returns DataPathAddr; empty for the advertised address, which some clients repeat here."""
     address, advertised = _text(given, "DataPathAddr"), _text(given, "AdvertiseAddr")
     return "" if address and address == host_of(advertised) else address
 

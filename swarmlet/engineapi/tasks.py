@@ -109,7 +109,10 @@ def _version(value: pb.StoreObject) -> int:
 
 
 def _hold_seconds(events: Sequence[pb.WatchEvent], shown_seconds: float) -> float:
-    """The display ends when nothing has happened for the time that an update is monitored."""
+    """Returns how long the response may be held back.
+
+    The client's progress display ends when nothing has happened for the time that an update is monitored.
+    """
     services = [event.object.service for event in events if event.object.HasField("service")]
     monitor_ns = max((with_defaults(each).spec.update_config.monitor_ns for each in services), default=0)
     left_seconds = monitor_ns / 1e9 - shown_seconds

@@ -33,7 +33,10 @@ log = structlog.get_logger(__name__)
 
 
 def server_context(directory: Path) -> ssl.SSLContext:
-    """Raises FailedPrecondition for certificates that cannot be used."""
+    """Builds the TLS context from the directory's files.
+
+    Raises FailedPrecondition for certificates that cannot be used.
+    """
     authority, certificate, key = (directory / name for name in FILES)
     for file in (authority, certificate, key):
         if not file.is_file():
@@ -61,7 +64,7 @@ class TlsListener:
         self._clients: set[asyncio.Task[None]] = set()
 
     async def start(self, host: str, port: int) -> None:
-        """Raises FailedPrecondition when it cannot listen at the address."""
+        """Starts listening. Raises FailedPrecondition when it cannot listen at the address."""
         try:
             self._server = await asyncio.start_server(self._serve, host, port, limit=CHUNK_BYTES)
         except OSError as error:
@@ -154,7 +157,7 @@ class _TlsConnection:
         return str(name)[:NAME_LENGTH_MAX]
 
     async def read(self) -> bytes:
-        """Nothing once the client has no more to say."""
+        """Returns the next decrypted bytes; empty at the end of the stream."""
         while True:
             try:
                 return self._tls.read(CHUNK_BYTES)

@@ -85,7 +85,7 @@ def check_kernel() -> list[str]:
 
 
 def check_engine(flags: DaemonFlags, url: str) -> Engine:
-    """`url` is the engine's address, or empty for the default."""
+    """Examines the engine for an installation. `url` is the engine's address, or empty for the default."""
     if flags.runtime == "process":
         return Engine()
     path = socket_path(url or DEFAULT_URL)
@@ -125,7 +125,7 @@ def check_engine(flags: DaemonFlags, url: str) -> Engine:
 
 
 def check_engine_can_move(flags: DaemonFlags, engine: Engine) -> None:
-    """For --as-docker, which moves the engine by changing the address of its socket unit."""
+    """Raises FailedPrecondition unless --as-docker can move the engine by changing its socket unit."""
     if flags.docker_host or flags.docker_socket or flags.runtime == "process":
         raise FailedPrecondition(
             f"--as-docker chooses the sockets itself: remove --docker-host, DOCKER_HOST, --docker-socket and "

@@ -64,7 +64,7 @@ def plan_install(
     kernel_settings: bool,
     force: bool,
 ) -> Plan:
-    """`manual` has the files below `SHARE`. Raises FailedPrecondition or OSError."""
+    """Plans the installation. `manual` has the files below `SHARE`. Raises FailedPrecondition or OSError."""
     manager = service_manager()
     has_moved = manager.has_moved_engine()
     plan = Plan(warnings=[*checks.check_python(program), *checks.check_kernel()])
@@ -109,7 +109,7 @@ def plan_install(
 
 
 def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool) -> Plan:
-    """Raises FailedPrecondition or OSError."""
+    """Plans the removal. Raises FailedPrecondition or OSError."""
     manager, plan = service_manager(), Plan()
     if _is_in_swarm(flags) and not force:
         raise FailedPrecondition(
@@ -179,7 +179,7 @@ def _start(manager: Systemd | InitScripts, flags: DaemonFlags) -> None:
 
 
 def _link(program: Path) -> list[Step]:
-    """The service runs `PROGRAM`."""
+    """Returns the step that links `PROGRAM`, which the service runs, to this program, if one is needed."""
     if PROGRAM.exists() and PROGRAM.samefile(program):
         return []
     if PROGRAM.exists() and not PROGRAM.is_symlink():
@@ -260,7 +260,7 @@ def _remove(*paths: Path) -> None:
 
 
 def _remove_sockets(sockets: list[Path]) -> None:
-    """A socket holder ends when they are gone. The first is the daemon's own."""
+    """Removes the sockets, which also ends a socket holder. The first is the daemon's own."""
     local = sockets[0]
     shutil.rmtree(task_socket_beside(local).parent, ignore_errors=True)
     for path in (*filter(Path.is_socket, sockets), *local.parent.glob(f"{local.name}.*")):
@@ -274,7 +274,7 @@ def _remove_sockets(sockets: list[Path]) -> None:
 
 
 def _text(path: Path) -> str:
-    """Empty if the file cannot be read."""
+    """Returns the file's text; empty if it cannot be read."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")
     except OSError:

@@ -50,7 +50,7 @@ class Systemd:
         return self.is_as_docker() and answers(MOVED_ENGINE_SOCKET)
 
     def daemon_pid(self) -> int:
-        """0 if the service does not run."""
+        """Returns the daemon's pid; 0 if the service does not run."""
         if not _is_active(_SERVICE):
             return 0
         return int(run("systemctl", "show", "--property=MainPID", "--value", _SERVICE))
@@ -140,7 +140,7 @@ class InitScripts:
 
 
 def service_manager() -> Systemd | InitScripts:
-    """Raises FailedPrecondition if the host has neither."""
+    """Returns systemd or the init scripts. Raises FailedPrecondition if the host has neither."""
     if Path("/run/systemd/system").is_dir():
         return Systemd()
     if all(shutil.which(name, path=SEARCH_PATH) for name in ("start-stop-daemon", "update-rc.d")):

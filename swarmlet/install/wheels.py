@@ -34,7 +34,10 @@ class Wheel(NamedTuple):
 
 
 def dependencies() -> list[str]:
-    """A checkout's own list comes first: its installed metadata does not follow the code."""
+    """Returns Swarmlet's requirements.
+
+    A checkout's own list comes first: its installed metadata does not follow the code.
+    """
     try:
         project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
     except (OSError, KeyError):
@@ -45,7 +48,7 @@ def dependencies() -> list[str]:
 
 
 def own_wheel() -> Wheel:
-    """The same code gives the same bytes."""
+    """Builds a wheel of this Swarmlet, reproducibly: the same code gives the same bytes."""
     described = [
         *("Metadata-Version: 2.1", "Name: swarmlet", f"Version: {version.current()}"),
         *(f"Requires-Dist: {need}" for need in dependencies()),
@@ -82,7 +85,7 @@ def tested_versions(python_version: str, machine: str) -> dict[str, str]:
 
 
 def installed_versions() -> dict[str, str]:
-    """Like `tested_versions`, for this installation."""
+    """Returns the installed version of each package that Swarmlet needs, by name."""
     return {_name_of(each.name): each.version for each in required()}
 
 
@@ -108,7 +111,7 @@ def collect(versions: Mapping[str, str], host_tags: Sequence[str]) -> list[Wheel
 
 
 def tags_of(installed: metadata.Distribution) -> list[str]:
-    """The systems that it runs on; none if that is not known."""
+    """Returns the package's wheel tags; none if they are not known."""
     if _without_wheel(installed):
         return [_PURE]
     is_whole = any(file.name == "RECORD" for file in installed.files or ())
@@ -116,14 +119,17 @@ def tags_of(installed: metadata.Distribution) -> list[str]:
 
 
 def fitting_tag(installed: metadata.Distribution, host_tags: Collection[str]) -> str:
-    """Empty if it cannot be copied to that host. What was compiled here needs this machine's libraries."""
+    """Returns the package's tag that fits the host; empty if it cannot be copied there.
+
+    What was compiled here needs this machine's libraries.
+    """
     is_pips = (installed.read_text("INSTALLER") or "").strip() != "conda"
     fitting = (tag for tag in tags_of(installed) if tag in host_tags and "-linux_" not in tag)
     return next(fitting, "") if is_pips else ""
 
 
 def repack(installed: metadata.Distribution, tag: str) -> Wheel:
-    """Raises OSError."""
+    """Builds a wheel from an installed package. Raises OSError."""
     if sources := _without_wheel(installed):
         stem = f"{installed.name.replace('-', '_')}-{installed.version}"
         return _pure_wheel(stem, sources, {"METADATA": installed.read_text("PKG-INFO") or ""})

@@ -56,7 +56,7 @@ class SharedMachine:
         return processes.spawn(command, log=node.log, environment=environment, group=group)
 
     def kill(self, node: NodeLayout) -> None:
-        """Power loss: daemon and tasks die at once."""
+        """Simulates a power loss: daemon and tasks die at once."""
         # The daemon first: it must not see its containers die.
         processes.kill_all(lambda: self.pids(node))
         if self._has_containers(node):

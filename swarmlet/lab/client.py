@@ -89,7 +89,7 @@ class _ThreadedChannel:
         blocking = self._channel.unary_unary(*method, **codecs)
 
         async def call(request: Any, *, wait_for_ready: bool = False, **options: Any) -> Any:
-            """With `wait_for_ready`, as soon as the daemon listens."""
+            """Makes the call. With `wait_for_ready`, retries until the daemon listens."""
             deadline = time.monotonic() + options["timeout"] if wait_for_ready else 0.0
             while True:
                 try:
@@ -113,7 +113,7 @@ class _ThreadedChannel:
         return call
 
     def stream_unary(self, *_: Any, **__: Any) -> None:
-        """The lab sends no streams."""
+        """Does nothing: the lab sends no streams."""
 
     stream_stream = stream_unary
 

@@ -108,7 +108,7 @@ class Lab:
         await self._await_socket(node, await self._spawn(node))
 
     async def kill(self, name: str) -> None:
-        """Power loss: the daemon and all tasks of the node die at once."""
+        """Simulates a power loss: the daemon and all tasks of the node die at once."""
         await asyncio.to_thread(self.backend.kill, self.layout.node(name))
 
     async def stop_daemon(self, name: str) -> None:
@@ -457,7 +457,10 @@ def traces(directory: Path) -> list[str]:
 
 
 def _known_layout(directory: Path) -> Layout | None:
-    """None if it cannot be read. The nodes' ids, which name what they own elsewhere, are then unknown."""
+    """Loads the layout; None if it cannot be read.
+
+    The nodes' ids, which name what they own elsewhere, are then unknown.
+    """
     try:
         return layouts.load(directory)
     except (NotFound, FailedPrecondition):

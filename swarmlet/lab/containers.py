@@ -78,7 +78,7 @@ def _each(node_id: str, action: Callable[[APIClient, str], object], *states: str
 
 
 def _try(action: Callable[[APIClient, str], object], name: str) -> bool:
-    """False if the object is gone, or in a state that does not allow the action."""
+    """Applies the action. Returns False if the object is gone, or in a state that does not allow it."""
     from swarmlet.runtime.docker.api.connection import EngineRefused
 
     try:

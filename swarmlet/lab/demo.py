@@ -113,7 +113,7 @@ def _can_route() -> bool:
 
 
 async def _route(show: Show) -> None:
-    """In a lab of its own: routes need overlay networks, and so a host."""
+    """Demonstrates a route, in a lab of its own: routes need overlay networks, and so a host."""
     show.chapter("A host name with HTTPS, on a host with an engine of its own")
     # Short: a socket's path has at most 107 characters.
     with tempfile.TemporaryDirectory(prefix="swl-", dir="/tmp") as parent:
@@ -294,7 +294,7 @@ class Story:
     # ---- looking and doing -----------------------------------------------
 
     async def _curl(self, name: str, expected: str) -> None:
-        """One request, made here: not every machine has curl."""
+        """Shows a curl command, but makes the request in Python: not every machine has curl."""
         self._show.command(["curl", self._url(name)])
         outcome = await fetch(self._url(name))
         output = "\n".join(outcome.bodies)

@@ -22,7 +22,10 @@ _LOADED_FILE = "images.json"
 
 
 def client(url: str) -> AbstractContextManager[APIClient]:
-    """Raises Unavailable when the engine does not answer, and FailedPrecondition when it refuses."""
+    """Returns a client of the engine, for a `with` block.
+
+    Raises Unavailable when the engine does not answer, and FailedPrecondition when it refuses.
+    """
     from swarmlet.runtime.docker.api.client import Client
 
     return Client(url, None, TIMEOUT_SECONDS).operation()
@@ -66,7 +69,10 @@ def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[s
 
 
 def load(socket_path: str | Path, file: Path, name: str) -> None:
-    """`name` is empty for what `docker save` wrote. Raises like `client`, or OSError."""
+    """Loads an image from a file into the engine.
+
+    `name` is empty for what `docker save` wrote. Raises like `client`, or OSError.
+    """
     from docker.utils import parse_repository_tag
 
     from swarmlet.runtime.docker.api.client import raise_for_message

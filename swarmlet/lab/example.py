@@ -81,7 +81,10 @@ def image() -> str:
 
 
 def prepare_hosts(load_image: Callable[[Path, str], None]) -> list[str]:
-    """As `prepare`, for a lab of hosts with engines; needs `static_busybox`. Blocking."""
+    """Loads the image into a lab of hosts, and returns what `prepare` does.
+
+    Needs `static_busybox`. Blocking.
+    """
     binary = static_busybox()
     assert binary is not None
     with tempfile.NamedTemporaryFile() as file:

@@ -79,7 +79,10 @@ class Init:
             signal.signal(number, lambda *_: None)
 
     def run(self) -> None:
-        """Never returns; raises ServiceFailed when a service does not start at boot."""
+        """Starts the services, and again at each SIGHUP.
+
+        Never returns; raises ServiceFailed when a service does not start at boot.
+        """
         self._start_services(is_boot=True)
         while True:
             if signal.SIGHUP in self._await_signals(None):

@@ -253,7 +253,10 @@ def inside(pid: int, command: Sequence[str], *, root: bool = False) -> list[str]
 
 
 def _engine(host: Host, images: Path | None, *, own_settings: bool) -> list[Service]:
-    """`own_settings`: the engine reads its settings in /etc, as when Debian's service manager starts it."""
+    """Writes the engine's files, and returns the services containerd and dockerd.
+
+    `own_settings`: the engine reads its settings in /etc, as when Debian's service manager starts it.
+    """
     _write_engine_files(host)
     here = host.directory
     containerd = "/run/containerd/containerd.sock"

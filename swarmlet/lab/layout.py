@@ -108,7 +108,7 @@ class Layout:
         return [node for node in self.nodes if node.role == "manager"]
 
     def node(self, name: str) -> NodeLayout:
-        """Raises NotFound, naming the nodes there are."""
+        """Returns the node of that name. Raises NotFound, naming the nodes there are."""
         for node in self.nodes:
             if node.name == name:
                 return node
@@ -128,7 +128,7 @@ class Layout:
 
 
 def lab_id(directory: Path) -> str:
-    """Short and stable: part of the names of everything that belongs to the lab outside its directory."""
+    """Returns the lab's short, stable id: part of the names of all that it owns outside its directory."""
     return hashlib.sha256(str(directory).encode()).hexdigest()[:8]
 
 
@@ -152,7 +152,10 @@ def exists(directory: Path) -> bool:
 
 
 def load(directory: Path) -> Layout:
-    """Raises NotFound when there is no lab, FailedPrecondition when its file cannot be read."""
+    """Reads the lab's layout.
+
+    Raises NotFound when there is no lab, FailedPrecondition when its file cannot be read.
+    """
     path = directory / _LAYOUT_FILE
     try:
         text = path.read_text()
@@ -237,7 +240,7 @@ def can_listen(address: str) -> bool:
 
 
 def _free_network(directory: Path, count: int) -> str:
-    """A 127.x.y in which `count` nodes can listen; the same for the same directory while it is free.
+    """Returns a free loopback prefix 127.x.y for `count` nodes; for one directory the same while it is free.
 
     There are so many that labs created at the same moment hardly ever try the same one.
     """

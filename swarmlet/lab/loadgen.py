@@ -98,7 +98,7 @@ class LoadGenerator:
         await self.stop()
 
     async def once(self) -> Outcome:
-        """One request to each target, at once."""
+        """Sends one request to each target concurrently, and returns the outcome."""
         self._begin()
         for target in self._targets:
             self._in_flight.begin(self._request(target, self._began))
@@ -194,7 +194,7 @@ class LoadGenerator:
 
 
 async def fetch(url: str, *, timeout: float = 5.0) -> Outcome:
-    """One request."""
+    """Sends one request, and returns its outcome."""
     return await LoadGenerator([url], rate=1.0, timeout=timeout).once()
 
 
@@ -290,7 +290,10 @@ class _Connection(asyncio.Protocol):
         self._response: asyncio.Future[_Response] | None = None
 
     async def exchange(self, request: bytes) -> _Response:
-        """Raises _NothingRead or RequestFailed when the connection ends before the answer does."""
+        """Sends the request, and returns the response.
+
+        Raises _NothingRead or RequestFailed when the connection ends before the answer does.
+        """
         assert self._transport is not None
         if self._lost:
             raise _NothingRead("closed without an answer")

@@ -44,7 +44,7 @@ def load(lab: Lab, program: Path | None) -> str:
 
 
 def write(program: Path, file: Path, name: str = IMAGE, user: str = "") -> None:
-    """As `docker save` would: the tar of a root file system could not have an entry point."""
+    """Writes the image as `docker save` would: a root file system's tar could not have an entry point."""
     with tempfile.TemporaryFile() as layer, tarfile.open(file, "w") as archive:
         with tarfile.open(fileobj=layer, mode="w", dereference=True) as root:
             root.add(program, "traefik")
@@ -70,6 +70,6 @@ def write(program: Path, file: Path, name: str = IMAGE, user: str = "") -> None:
 
 
 def find_program(path: str | None = None) -> Path | None:
-    """Traefik, in $PATH unless `path` is given."""
+    """Returns the path of Traefik, looked for in `path` or else in $PATH."""
     found = shutil.which("traefik", path=path)
     return None if found is None else Path(found)

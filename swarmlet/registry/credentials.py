@@ -11,14 +11,17 @@ _URL_SAFE = bytes.maketrans(b"+/", b"-_")
 
 
 def encode(config: Mapping[str, Any]) -> bytes:
-    """Empty if `config`, whose keys are in lower case, contains no login."""
+    """Encodes `config`, whose keys are in lower case, as X-Registry-Auth; empty if it contains no login."""
     if not any(config.get(key) for key in ("username", "identitytoken", "registrytoken")):
         return b""
     return base64.urlsafe_b64encode(json.dumps(config).encode())
 
 
 def decode(header: bytes) -> dict[str, Any]:
-    """With keys in lower case, which is the same for Docker. Raises ValueError, without a text."""
+    """Decodes X-Registry-Auth, with keys in lower case, as Docker ignores case.
+
+    Raises ValueError, without a text.
+    """
     # Some clients write the other alphabet, or leave out the padding.
     encoded = header.strip().rstrip(b"=").translate(_URL_SAFE)
     try:
@@ -29,7 +32,7 @@ def decode(header: bytes) -> dict[str, Any]:
 
 
 def decode_stored(auth: bytes) -> dict[str, Any]:
-    """Of a service's spec, which may also have them as plain JSON. Empty if they are malformed."""
+    """Decodes the credentials in a service's spec, which may also be plain JSON; empty if malformed."""
     try:
         return _parse(auth) if auth.lstrip().startswith(b"{") else decode(auth)
     except (ValueError, RecursionError):

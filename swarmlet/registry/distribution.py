@@ -95,7 +95,7 @@ class Credentials:
 
     @classmethod
     def from_header(cls, auth: bytes) -> Credentials:
-        """Of what X-Registry-Auth carries, which may be nothing."""
+        """Parses the value of X-Registry-Auth, which may be empty."""
         given = decode_stored(auth)
         keys = ("username", "password", "identitytoken", "registrytoken")
         return cls(*(str(given.get(key) or "") for key in keys))
@@ -183,7 +183,7 @@ class _CaAdapter(HTTPAdapter):
         return super().proxy_manager_for(proxy, ssl_context=self._tls, **options)
 
     def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
-        """Would add the library's own authorities."""
+        """Does nothing: the base class would add the library's own certificate authorities."""
 
 
 @dataclass
@@ -202,7 +202,7 @@ class _Registry:
         return f"manifests/{self._reference.digest or self._reference.with_tag().tag}"
 
     def digest(self) -> str:
-        """Empty if the registry does not say it."""
+        """Returns the manifest's digest from a HEAD request; empty if the registry sends none."""
         return self._request("HEAD", self._manifest).headers.get("Docker-Content-Digest", "")
 
     def image(self) -> Image:
@@ -241,7 +241,7 @@ class _Registry:
         return response
 
     def _authorized(self, challenge: str) -> str:
-        """The header that satisfies it; empty where there is none to give."""
+        """Returns the Authorization header that satisfies the challenge; empty if there is none to give."""
         given = self._credentials
         challenges = _challenges(challenge)
         if given.registry_token and "bearer" in challenges:
@@ -281,7 +281,7 @@ class _Registry:
     def _send_request(
         self, method: str, url: str, authorization: str = "", **arguments: Any
     ) -> requests.Response:
-        """`arguments`: `headers`, `params` or `data`, as for `requests`."""
+        """Sends one request. `arguments`: `headers`, `params` or `data`, as for `requests`."""
 
         def authorize(request: requests.PreparedRequest) -> requests.PreparedRequest:
             if authorization:

@@ -42,7 +42,7 @@ class Endpoint:
     """Of Docker Hub: what it does not have, or refuses, is asked of the next endpoint."""
 
     def tls(self) -> ssl.SSLContext:
-        """Raises OSError for a file that cannot be read."""
+        """Builds the endpoint's TLS context. Raises OSError for a file that cannot be read."""
         # create_default_context refuses many private certificates since Python 3.13; the engine takes them.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if not self.verify:
@@ -103,7 +103,7 @@ def endpoints(
 
 
 def _is_insecure(host: str, insecure: list[str], resolve: Callable[[str], Iterable[Address]]) -> bool:
-    """As Docker decides it: by the name as it was written, or by the addresses that it has."""
+    """Whether the registry is insecure, as Docker decides it: by the name as written, or by its addresses."""
     if host in insecure:
         return True
     networks = []
@@ -120,6 +120,6 @@ def _is_insecure(host: str, insecure: list[str], resolve: Callable[[str], Iterab
 
 
 def _without_scheme(entry: str) -> str:
-    """`http://host:5000/` is how many people write it, and the engine takes it."""
+    """Strips the scheme from an entry. Many people write `http://host:5000/`, and the engine accepts it."""
     _, is_url, rest = entry.partition("://")
     return rest.rstrip("/") if is_url else entry

@@ -51,7 +51,10 @@ class PinnedImage:
         return self if retried.is_denied or retried.is_unreachable else retried
 
     def apply_to(self, task: pb.TaskSpec) -> None:
-        """Platforms of the image before would keep the task from nodes that run this one."""
+        """Sets the task's image and platforms.
+
+        The old image's platforms would exclude nodes that run this one.
+        """
         task.container_spec.image = self.name
         if task.placement.platforms or self.platforms:
             del task.placement.platforms[:]
@@ -64,12 +67,12 @@ def pin(image: str, auth: bytes) -> PinnedImage:
 
 
 def pin_all(images: Mapping[str, bytes]) -> dict[str, PinnedImage]:
-    """As `pin_each`, with one login for each image."""
+    """Pins the images like `pin_each`, with one login for each image."""
     return {image: pinned for (image, _), pinned in pin_each(images.items()).items()}
 
 
 def pin_each(lookups: Iterable[tuple[str, bytes]]) -> dict[tuple[str, bytes], PinnedImage]:
-    """Each image, with the credentials for it, asked for side by side.
+    """Pins each image with its credentials, concurrently.
 
     A registry that does not answer is waited for once, not for each of its images.
     """
@@ -149,7 +152,7 @@ def outdated_error(found: PinnedImage, current: pb.Service | None) -> str:
 
 
 def warnings_of(images: Iterable[PinnedImage]) -> list[str]:
-    """Docker's words for those that are not pinned, said once for all that have the same reason."""
+    """Returns Docker's warning for images that are not pinned, once for all that have the same reason."""
     names: dict[str, list[str]] = {}
     for image in images:
         if image.reason and image.name not in names.setdefault(image.explanation, []):

@@ -44,7 +44,7 @@ class ImageReference:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ValueError, without a text, for what names no image."""
+        """Parses an image reference. Raises ValueError, without a text, for what names no image."""
         match = _REFERENCE.fullmatch(text)
         if match is None or len(match["name"]) > NAME_LENGTH_MAX or _IMAGE_ID.fullmatch(text):
             raise ValueError
@@ -60,11 +60,11 @@ class ImageReference:
         return self.path == f"{_OFFICIAL}sha256" and _IMAGE_ID.fullmatch(self.tag) is not None
 
     def with_tag(self) -> Self:
-        """With the tag that is meant where neither tag nor digest is named."""
+        """Returns the reference with the default tag if it has neither tag nor digest."""
         return self if self.tag or self.digest else replace(self, tag=_DEFAULT_TAG)
 
     def __str__(self) -> str:
-        """As people write it, without the default registry."""
+        """Returns the reference as people write it, without the default registry."""
         name = self.path.removeprefix(_OFFICIAL) if self.host == HUB else f"{self.host}/{self.path}"
         tag = f":{self.tag}" if self.tag else ""
         return f"{name}{tag}@{self.digest}" if self.digest else f"{name}{tag}"

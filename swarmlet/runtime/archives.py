@@ -70,7 +70,10 @@ class ChangedWhileRead(FailedPrecondition):
 
 
 async def pack(directory: Path) -> AsyncGenerator[bytes, None]:
-    """Raises FailedPrecondition; ChangedWhileRead only after the last chunk."""
+    """Yields the directory as a tar archive.
+
+    Raises FailedPrecondition; ChangedWhileRead only after the last chunk.
+    """
     # Without access and change times, which no copy keeps.
     options = ("--create", "--sparse", "--format=posix", "--pax-option=delete=atime,delete=ctime", ".")
     async with _tar(directory, *options) as (tar, messages):
@@ -125,7 +128,7 @@ async def check_links(directory: Path) -> None:
 
 
 async def used_bytes(directory: Path) -> int:
-    """On disk: without holes, and a file with several names once."""
+    """Returns the bytes used on disk: holes are not counted, and hard-linked files only once."""
     return await _walking(
         directory, lambda entries: sum({s.st_ino: s.st_blocks for _, s in entries}.values()) * 512
     )
@@ -140,7 +143,7 @@ async def has_newer_file(directory: Path, since_ns: int) -> bool:
 
 
 async def checksum(directory: Path) -> str:
-    """Of names, types, modes, owners, times, hard and symbolic links, extended attributes and contents."""
+    """Hashes names, types, modes, owners, times, links of both kinds, extended attributes and contents."""
 
     def digest(entries: Iterator[tuple[str, os.stat_result]]) -> str:
         total = hashlib.sha256()
@@ -312,7 +315,7 @@ def _content_checksum(path: str, size_bytes: int) -> int:
 
 
 def _attributes(path: str) -> list[tuple[str, bytes]]:
-    """Without the SELinux label, which each host gives by its own policy."""
+    """Returns the extended attributes except the SELinux label, which each host sets by its own policy."""
     try:
         names = sorted(set(os.listxattr(path, follow_symlinks=False)) - {"security.selinux"})
     except OSError as error:

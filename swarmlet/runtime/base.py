@@ -115,7 +115,7 @@ class Execution(Protocol):
     async def resize(self, size: pb.TerminalSize) -> None: ...
 
     async def exit_code(self) -> int:
-        """Call it only after `read` has returned None."""
+        """Returns the exit code. Call it only after `read` has returned None."""
 
     async def close(self) -> None: ...
 
@@ -169,7 +169,7 @@ class TaskController(Protocol):
         """The host-mode ports as they were actually published."""
 
     def logs(self, options: pb.LogOptions) -> AsyncIterator[LogRecord]:
-        """Past lines and, with follow, new ones until the task has ended."""
+        """Yields past lines and, with follow, new ones until the task has ended."""
 
     async def execute(self, spec: pb.ExecSpec) -> Execution:
         """Runs a command inside the running task, or connects to its own program.

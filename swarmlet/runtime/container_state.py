@@ -89,7 +89,7 @@ class Controller:
 
 
 def exit_message(exit_code: int, cause: str = "") -> str:
-    """In Docker's words, followed by the cause."""
+    """Returns the message for a task's exit in Docker's words, followed by the cause."""
     return ": ".join(filter(None, ("task", f"non-zero exit ({exit_code})" if exit_code else "", cause)))
 
 

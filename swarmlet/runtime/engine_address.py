@@ -21,6 +21,6 @@ def engine_url(url: str | None = None) -> str:
 
 
 def socket_path(url: str) -> Path | None:
-    """None if the address is not a socket of this host."""
+    """Returns the path of a unix:// address; None for any other."""
     scheme, _, path = url.partition("://")
     return Path(path) if scheme == "unix" else None

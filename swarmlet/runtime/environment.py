@@ -23,9 +23,10 @@ def task_variables(
     secrets_directory: str = "/run/secrets",
     configs_directory: str = "/",
 ) -> dict[str, str]:
-    """`address` is where the task should listen; the directories are those that contain its files.
+    """Returns the SWARMLET_* and resource variables of a task.
 
-    The defaults are for containers.
+    `address` is where the task should listen; the directories are those that contain its files. The defaults
+    are for containers.
     """
     variables = {
         **_generic_variables(task),

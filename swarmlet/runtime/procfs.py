@@ -54,12 +54,12 @@ def boot_time() -> float:
 
 
 def boot_id() -> str:
-    """Changes with every boot: records of another boot are of processes that are gone."""
+    """Returns the kernel's boot id. Records with another one are of processes that are gone."""
     return (_PROC / "sys/kernel/random/boot_id").read_text().strip()
 
 
 def send_signal(record: ProcessRecord, signal_number: int) -> bool:
-    """False when the process is gone. Never reaches another process that was given the same pid."""
+    """Signals the process; returns False if it is gone. Never reaches another process with the same pid."""
     try:
         descriptor = os.pidfd_open(record.pid)
     except ProcessLookupError:

@@ -33,7 +33,10 @@ def unpack(data: bytes, destination: Path, owner_ids: tuple[int, int] | None) ->
 
 
 def _check_size(data: bytes) -> None:
-    """tarfile reads an entry's extended header into memory, whatever its size."""
+    """Raises ValueError if the archive is too large once decompressed.
+
+    Python's tarfile reads an entry's extended header into memory, whatever its size.
+    """
     with gzip.open(io.BytesIO(data)) as stream:
         while stream.read(1 << 20):
             if stream.tell() > _TAR_BYTES_MAX:

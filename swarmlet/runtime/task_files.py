@@ -221,7 +221,10 @@ class _Payloads:
         self._context = resources.template_context(task, address)
 
     def data(self, word: str, reference: pb.SecretReference | pb.ConfigReference) -> bytes:
-        """Raises TaskRejected when this node has not received it, or its template fails."""
+        """Returns the data of a secret or config, with its template expanded.
+
+        Raises TaskRejected when this node has not received it, or its template fails.
+        """
         spec = self._spec(word, reference)
         if not spec.HasField("templating"):
             return bytes(spec.data)

@@ -170,7 +170,7 @@ def _changed_mode(spec: pb.ServiceSpec, current: pb.Service) -> str:
 
 
 def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service | None) -> None:
-    """Raises SwarmletError."""
+    """Checks that the cluster would accept the service. Raises SwarmletError."""
     if current is not None:
         spec = updated_spec(view, current, requested)
         if spec == current.spec:

@@ -30,7 +30,7 @@ class Progress(Protocol):
     """How a front end reports a deployment, and watches its services, which are named by their keys."""
 
     def report(self, text: str) -> None:
-        """A change begins."""
+        """Reports that a change begins."""
 
     def warn(self, text: str) -> None: ...
 
@@ -44,7 +44,7 @@ class Progress(Protocol):
         """Whether the service is followed and healthy, or complete if it has to be."""
 
     def failure(self, key: str) -> str | None:
-        """None unless the service will not come up; then the reason, unless it is reported elsewhere."""
+        """Returns None unless the service will not come up; then the reason, empty if reported elsewhere."""
 
     async def wait(self, is_enough: Callable[[], bool]) -> None:
         """Follows the services until `is_enough`."""
@@ -67,7 +67,10 @@ class Deployment:
         """By key, why services were not deployed: what they depend on has not come up."""
 
     async def run(self) -> None:
-        """Raises SwarmletError if the cluster has changed since the plan and refuses; what was done stays."""
+        """Carries out the plan.
+
+        Raises SwarmletError if the cluster has changed since the plan and refuses; what was done stays.
+        """
         plan = self._plan
         for warning in plan.warnings:
             self._progress.warn(warning)
@@ -252,7 +255,7 @@ def _failing_to(action: str) -> Iterator[None]:
 
 
 def _postponed(services: Sequence[ServiceChange], moves: Sequence[RouteMove]) -> dict[str, Sequence[str]]:
-    """By key, the services that have to wait, with those that they wait for."""
+    """Returns, by key, the services that have to wait, with those that they wait for."""
     postponed: dict[str, Sequence[str]] = {}
     holders: dict[Hashable, list[str]] = {}
     moving = {route_name(move.route) for move in moves}

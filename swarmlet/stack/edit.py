@@ -44,9 +44,10 @@ async def configs_in_use(cluster: Cluster, stack: str, services: Iterable[pb.Ser
 def plan_edit(
     before: Stack, after: Stack, project: Project, state: State, in_use: Iterable[pb.Config]
 ) -> Plan:
-    """`after` is the stack of `project`, for which `state` and `configs_in_use` were read.
+    """Plans the deployment of only what an edit has changed.
 
-    Raises SwarmletError with all errors.
+    `after` is the stack of `project`, for which `state` and `configs_in_use` were read. Raises SwarmletError
+    with all errors.
     """
     services = {}
     for key, spec in after.services.items():
@@ -86,5 +87,5 @@ def plan_edit(
 
 
 def merged(before: pb.ServiceSpec, after: pb.ServiceSpec, current: pb.ServiceSpec) -> pb.ServiceSpec:
-    """`current` with the differences between `before` and `after`."""
+    """Returns `current` with the differences between `before` and `after` applied."""
     return from_docker(pb.ServiceSpec, changed(to_docker(before), to_docker(after), to_docker(current)))

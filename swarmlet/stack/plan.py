@@ -118,7 +118,7 @@ class Plan:
 
 
 def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force: bool = False) -> Plan:
-    """Raises FailedPrecondition with everything that the cluster would refuse.
+    """Plans the stack's deployment. Raises FailedPrecondition with everything that the cluster would refuse.
 
     `remove` are the names of services. `force` overwrites data that was changed outside the stack.
     """
@@ -214,7 +214,10 @@ def _lasting_ids(state: State, payloads: Sequence[PayloadChange]) -> Ids:
 
 
 def _kept_versions(state: State, name: str) -> Ids:
-    """Earlier versions with the file's content stay, so that undoing a failed deployment replaces no task."""
+    """Returns the ids of the secret and config versions that the service keeps.
+
+    Earlier versions with the file's content stay, so that undoing a failed deployment replaces no task.
+    """
     current = state.services.get(name)
     used = {} if current is None else versions_of(current.spec)
     return {key: version_id for key, version_id in used.items() if version_id in state.same_versions}

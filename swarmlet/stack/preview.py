@@ -70,7 +70,7 @@ class _Target:
 
 
 async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
-    """Call it once the images are pinned. Raises SwarmletError."""
+    """Returns what the plan would change. Call it once the images are pinned. Raises SwarmletError."""
     targets = [_Target(service, None) for service in plan.removed]
     for change in (*plan.services, *plan.other_users):
         after = [f"{plan.stack.name}_{need}" for need in change.needs]
@@ -86,13 +86,16 @@ async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
 
 
 async def preview_update(cluster: Cluster, current: pb.Service, requested: pb.ServiceSpec) -> Preview:
-    """Raises SwarmletError, also for what the update would be refused with."""
+    """Returns what the update would change.
+
+    Raises SwarmletError, also for what the update would be refused with.
+    """
     state = await read_service_state(cluster, current, requested)
     return await _of_services(cluster, [_Target(current, checked_update(state, current, requested))], state)
 
 
 async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
-    """Raises SwarmletError."""
+    """Returns what a rollback would change. Raises SwarmletError."""
     if not current.HasField("previous_spec"):
         raise FailedPrecondition(f"service {current.id} does not have a previous spec")
     state = await read_service_state(cluster, current, current.previous_spec)
@@ -128,7 +131,7 @@ def _of_payload(payload: PayloadChange) -> Change:
 
 
 def _changed_lines(before: bytes, after: bytes) -> list[str]:
-    """Empty unless both are texts of moderate size."""
+    """Returns the lines of a diff; none unless both are texts of moderate size."""
     if max(len(before), len(after)) > _DIFF_BYTES_MAX:
         return []
     try:
@@ -138,7 +141,7 @@ def _changed_lines(before: bytes, after: bytes) -> list[str]:
 
 
 def _hide_secrets(changes: Iterable[Change], secrets: Iterable[pb.SecretSpec]) -> None:
-    """One variable of a file may fill both a secret and a setting."""
+    """Hides changed values that contain a secret: one variable may fill both a secret and a setting."""
     texts = [spec.data.decode(errors="replace").strip() for spec in secrets]
     texts = [text for text in texts if len(text) >= _SECRET_LENGTH_MIN]
 
@@ -192,7 +195,7 @@ async def _of_services(
 
 
 def _of_service(target: _Target, networks: Mapping[str, str]) -> Change:
-    """Without an action if nothing happens to the service."""
+    """Returns the change of one service; without an action if nothing happens to it."""
     current, spec = target.current, target.spec
     if spec is None:
         assert current is not None

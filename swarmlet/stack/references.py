@@ -20,7 +20,10 @@ def versions_of(spec: pb.ServiceSpec) -> Ids:
 
 
 def refer_by_id(spec: pb.ServiceSpec, ids: Ids) -> None:
-    """A name without an id stands for the id, so that control's error names what is missing."""
+    """Replaces the names of networks, secrets and configs with ids.
+
+    A name without an id stands for the id, so that control's error names what is missing.
+    """
     for attachment in spec.task_template.networks:
         attachment.target = ids.get(("network", attachment.target), attachment.target)
     container = spec.task_template.container_spec

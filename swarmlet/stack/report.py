@@ -17,7 +17,7 @@ _SUMMARY: Final = (_IMAGE, "Mode.", "EndpointSpec.Ports", "EndpointSpec.Routes")
 
 
 def as_text(preview: Preview) -> list[str]:
-    """Lines; the warnings are not among them."""
+    """Formats the preview as lines, without its warnings."""
     if not preview.changes:
         return ["Nothing would change."]
     lines = []

@@ -47,7 +47,7 @@ class State:
 
 
 async def read_state(cluster: Cluster, stack: Stack) -> State:
-    """Raises SwarmletError."""
+    """Reads the cluster state that planning the stack needs. Raises SwarmletError."""
     own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack.name}"])
     services = _by_name((await cluster("list_services", filters=[own])).services)
     needs_more = any(_needs_more(spec, services.get(spec.name)) for spec in stack.services.values())
@@ -100,7 +100,7 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
 
 
 async def read_service_state(cluster: Cluster, current: pb.Service, spec: pb.ServiceSpec) -> State:
-    """For the update of one service; without secrets and configs. Raises SwarmletError."""
+    """Reads the state that one service's update needs, without secrets and configs. Raises SwarmletError."""
     others = (await cluster("list_services")).services if _needs_more(spec, current) else ()
     return State(
         services={current.spec.name: current},

@@ -40,7 +40,10 @@ def task_changes(
     tasks: Iterable[pb.Task],
     nodes: Mapping[str, pb.Node],
 ) -> TaskChanges:
-    """`current` is None for a new service, `spec` for one that is removed; `tasks` are all that it has."""
+    """Predicts what happens to a service's tasks.
+
+    `current` is None for a new service, `spec` for one that is removed; `tasks` are all that it has.
+    """
     tasks = [task for task in tasks if not task.one_off]
     if spec is None:
         return TaskChanges(removed=list(filter(is_desired, tasks)))
@@ -71,7 +74,7 @@ def task_changes(
 
 
 def slots_of(spec: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> list[Slot]:
-    """Those that a new service, or a new run of a job, begins with."""
+    """Returns the slots that a new service, or a new run of a job, begins with."""
     match spec.mode.WhichOneof("mode"):
         case "replicated":
             number = spec.mode.replicated.replicas
@@ -106,7 +109,7 @@ def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
 
 
 def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.ValueType:
-    """For a global service: a node on which it may not run counts as drained."""
+    """Returns the node's availability for a global service: drained if that may not run there."""
     is_away = node.status.state == pb.NODE_STATE_DOWN or is_shutting_down(node)
     if is_away or not node_matches(spec.task_template.placement.constraints, node):
         return pb.NODE_AVAILABILITY_DRAIN
@@ -114,7 +117,7 @@ def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.Va
 
 
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
-    """Each with the task that counts: one that fits the new spec, or the last of a slot that has ended."""
+    """Maps each occupied slot to its task: one that fits the new spec, or the last of an ended slot."""
 
     def rank(task: pb.Task) -> tuple[bool, bool, int, int]:
         is_up = is_desired_up(task)
@@ -133,7 +136,7 @@ def _is_given_up(task: pb.Task) -> bool:
 
 
 def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
-    """As the orchestrator scales down: idle slots first, then those on the nodes with most of the tasks."""
+    """Sorts slots in the order of a scale-down: idle ones first, then those on the nodes with most tasks."""
     on_node: Counter[str] = Counter()
     ranks = []
     for slot, task in taken.items():

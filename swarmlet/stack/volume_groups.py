@@ -18,7 +18,7 @@ from swarmlet.api.volumes import describe_volumes, local_mounts
 def plan_claims(
     specs: Iterable[pb.ServiceSpec], volumes: Collection[pb.Volume], nodes: Collection[pb.Node]
 ) -> dict[str, pb.Node]:
-    """By name, the new volumes to claim before the services are created.
+    """Returns the node for each new volume that must be claimed before the services are created.
 
     Raises FailedPrecondition if volumes that must be together are on different nodes.
     """

@@ -102,7 +102,7 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     async def _entered(
         self, method: str, for_managers: bool, is_stream: bool, context: _Context
     ) -> AsyncGenerator[_Call, None]:
-        """Around a call: lets it in or refuses it, and ends it when its node may not go on with it."""
+        """Authorizes a call for the block, and aborts it when its node loses the right to it."""
         peer = await self._check(method, for_managers, context)
         call = _Call(is_managers_stream=is_stream and for_managers)
         calls = self._under_way.setdefault(peer, set())
@@ -234,7 +234,7 @@ def _guarded_unary(behaviour: Any, entered: _Entered) -> Any:
 
 
 def _guarded_stream(behaviour: Any, entered: _Entered) -> Any:
-    """gRPC allows both: yield the responses, or context.write() them."""
+    """Wraps a streaming handler in `entered`. gRPC lets one yield the responses, or context.write() them."""
     is_generator = inspect.isasyncgenfunction(behaviour)
 
     async def write(request: Any, context: _Context) -> None:

@@ -166,7 +166,7 @@ class BootstrapServer:
         return self._http
 
     async def _respond(self, request: web.BaseRequest, body: bytes) -> Response:
-        """For a node without a certificate."""
+        """Handles the request of a node without a certificate."""
         if (request.method, request.raw_path) == ("GET", ROOT_CERTIFICATE_PATH):
             return _respond(pb.GetRootCertificateResponse(certificate_pem=self._roots()))
         if (request.method, request.raw_path) == ("POST", CERTIFICATE_PATH):

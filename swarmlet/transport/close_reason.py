@@ -14,7 +14,7 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 def encode_close_reason(reason: SwarmletError) -> bytes:
-    """A serialised ManagerMessage."""
+    """Serializes the reason for a session's end as a ManagerMessage."""
     end = pb.SessionEnd(code=reason.code.value[0], message=reason.message)
     if isinstance(reason, NotLeader):
         end.leader_address = reason.leader_address

@@ -29,7 +29,7 @@ class Connection(asyncio.Protocol):
         self._transport.abort()
 
     def write(self, data: bytes) -> None:
-        """Nothing once the connection has ended: not every transport bears that."""
+        """Writes the data, unless the connection has ended: not every transport tolerates that."""
         if self.is_open:
             self._transport.write(data)
 

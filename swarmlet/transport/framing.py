@@ -39,7 +39,7 @@ class Frames:
         return (message for _, message in self.with_headers(data))
 
     def with_headers(self, data: bytes) -> Iterator[tuple[tuple[int, ...], bytes]]:
-        """The same, each with the fields of its header."""
+        """Like `feed`, but yields each message with the fields of its header."""
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed_bytes:

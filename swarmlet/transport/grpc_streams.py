@@ -28,7 +28,7 @@ async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[Non
 
 @asynccontextmanager
 async def in_background(call: Any, work: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
-    """Works beside the block, and ends with it; when the work fails, so does the call."""
+    """Runs `work` in the background until the block ends; when the work fails, so does the call."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or (done.exception() and call.cancel()))
     try:
@@ -56,7 +56,7 @@ class CallStatus:
         call.add_done_callback(self._take)
 
     async def error(self) -> grpc.aio.AioRpcError | None:
-        """To be asked when the call is done; None: it was a success."""
+        """Returns the call's error, or None for a success. Ask only when the call is done."""
         found = self._first or await self._current()
         while found.code() is grpc.StatusCode.INTERNAL and found.details() == _FAILED_WRITE:
             await asyncio.sleep(0)
@@ -82,10 +82,10 @@ class CallStatus:
 
 
 def raise_if_cancelled() -> None:
-    """Within an `except CancelledError`: passes it on only if it is meant for this task.
+    """Re-raises the CancelledError being handled, but only if it is meant for this task.
 
-    gRPC raises the same for a call that another task of the session cancelled, as it does
-    for both when a reader and a writer wake too late at the same moment.
+    gRPC raises the same for a call that another task of the session cancelled, as it does for both when a
+    reader and a writer wake too late at the same moment.
     """
     task = asyncio.current_task()
     if task is None or task.cancelling():

@@ -120,7 +120,7 @@ async def fetch(
 
 
 async def _read(content: aiohttp.StreamReader, bytes_max: int) -> bytes | None:
-    """None if the body is too large."""
+    """Reads the body; None if it is too large."""
     try:
         await content.readexactly(bytes_max + 1)
     except asyncio.IncompleteReadError as whole:

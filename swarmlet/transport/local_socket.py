@@ -24,7 +24,10 @@ def failure_beside(path: Path) -> Path:
 
 
 def bind_private(path: Path) -> socket.socket:
-    """Does not listen yet. Raises OSError, also where there is a file at `path`."""
+    """Binds a Unix socket that only its owner may use.
+
+    Does not listen yet. Raises OSError, also where there is a file at `path`.
+    """
     listener = socket.socket(socket.AF_UNIX)
     # Nobody else may have the file, not even for a moment.
     before = os.umask(0o177)

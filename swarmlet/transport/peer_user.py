@@ -12,13 +12,13 @@ _CREDENTIALS = struct.Struct("iII")
 
 
 def peer_uid(transport: asyncio.BaseTransport | None) -> int | None:
-    """None if the connection has ended, or is not of a Unix socket."""
+    """Returns the peer's uid; None if the connection has ended, or is not of a Unix socket."""
     credentials = _credentials(transport)
     return None if credentials is None else credentials[1]
 
 
 def peer_pid(transport: asyncio.BaseTransport | None) -> int | None:
-    """As `peer_uid`; 0 for a process outside of this pid namespace."""
+    """Returns the peer's pid, or None like `peer_uid`; 0 for a process outside of this pid namespace."""
     credentials = _credentials(transport)
     return None if credentials is None else credentials[0]
 
@@ -35,7 +35,7 @@ def _credentials(transport: asyncio.BaseTransport | None) -> tuple[int, ...] | N
 
 
 async def user_name(uid: int | None) -> str:
-    """The number, for a user without a name on this host."""
+    """Returns the user's name, or the number for a user without a name on this host."""
     if uid is None:
         return "unknown"
     if uid == 0:

@@ -194,7 +194,7 @@ def rotating_server_context(
 
 
 def anonymous_context(root_pem: bytes) -> ssl.SSLContext:
-    """For a client without a certificate: accepts only servers under the roots."""
+    """Returns a context for a client without a certificate, which accepts only servers under the roots."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(cadata=root_pem.decode("ascii"))
@@ -223,10 +223,10 @@ def _server_context(identity: Identity, protocols: Sequence[str]) -> ssl.SSLCont
 
 
 def _set_group(context: ssl.SSLContext) -> None:
-    """The group of the certificates' own keys, for the key exchange as well.
+    """Sets the key exchange to the group of the certificates' own keys.
 
-    Some systems begin with larger ones, which take ten times as long, and a new leader has
-    thousands of handshakes.
+    Some systems begin with larger ones, which take ten times as long, and a new leader has thousands of
+    handshakes.
     """
     context.set_ecdh_curve("prime256v1")
 

@@ -155,7 +155,10 @@ def _host_rules(hosts: Iterable[str]) -> dict[str, str]:
 
 
 def _any_host(hosts: Iterable[str]) -> str:
-    """Traefik matches the name in lower case, without its port, but with a final dot."""
+    """Returns a rule that matches any of the hosts.
+
+    Traefik matches the name in lower case, without its port, but with a final dot.
+    """
     pattern = "|".join(sorted(hosts)).replace(".", "[.]").replace("*", "[a-z0-9_-]+")
     return f"HostRegexp(`^({pattern})[.]?$`)"
 
@@ -186,7 +189,7 @@ def _on_http(rule: str, priority: int, middleware: str, service: str) -> Json:
 
 
 def _add_hooks(routers: Json, services: Json) -> None:
-    """Leads the calls of hooks to the agent. Their paths are secret, so they are not logged."""
+    """Routes hook calls to the agent. Their paths are secret, so they are not logged."""
     router = {
         "rule": f"PathPrefix(`{HOOK_PATH}`)",
         "priority": PRIORITY_MAX,
@@ -240,20 +243,23 @@ def _route_balancer(route: pb.Route, tasks: Iterable[tuple[pb.TaskEndpoint, str]
 
 
 def _scheme(route: pb.Route, task: pb.TaskEndpoint, port: int) -> str:
-    """A task that still serves at the route's earlier port also speaks the earlier protocol."""
+    """Returns the protocol that the task speaks at `port`.
+
+    A task that still serves at the route's earlier port also speaks the earlier protocol.
+    """
     if port != route.target_port:
         route = next(old for old in task.own_routes.routes if route_name(old) == route_name(route))
     return route.options.protocol or "http"
 
 
 def _balancer(urls: Iterable[str]) -> Json:
-    """Of tasks, not of the virtual IP: behind that, kept connections would all stay with one task."""
+    """Returns a load balancer over tasks. With the virtual IP, kept connections would all go to one task."""
     servers = [{"url": url} for url in urls]
     return {"loadBalancer": {"serversTransport": "tasks"} | ({"servers": servers} if servers else {})}
 
 
 def _files(pair: pb.KeyPair) -> Json:
-    """Traefik takes the content of a file in place of its name."""
+    """Returns Traefik's entry for a certificate. It accepts a file's content in place of its name."""
     return {"certFile": pair.chain_pem, "keyFile": pair.key_pem.decode()}
 
 

@@ -62,7 +62,10 @@ class Instance:
 
 @asynccontextmanager
 async def entered(path: Path, hooks: HookRelay | None) -> AsyncIterator[Instance]:
-    """The router in this namespace, whose challenges and hooks are answered. Raises NotFound or OSError."""
+    """Yields the router in this namespace, and answers its challenges and hooks.
+
+    Raises NotFound or OSError.
+    """
     with closing(await asyncio.to_thread(Namespace, path)) as namespace:
         listener = await namespace.run(lambda: socket.create_server(("127.0.0.1", CHALLENGE_PORT)))
         async with answering_challenges(listener, hooks):

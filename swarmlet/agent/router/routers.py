@@ -77,7 +77,10 @@ class Routers:
         self._changed = asyncio.Event()
 
     def expect(self, task: pb.Task, life: asyncio.Task[None]) -> None:
-        """Call for every new task machine: `applied` also waits for a router that is still being adopted."""
+        """Makes `applied` wait for a running router that is still being adopted.
+
+        Call it for every new task machine.
+        """
         if is_router(task) and task.status.state == pb.TASK_STATE_RUNNING:
             self._expected.add(task.id)
             life.add_done_callback(lambda _: self._stop_expecting(task.id))
@@ -87,7 +90,7 @@ class Routers:
         self._notify()
 
     def take(self, assignments: pb.Assignments, table: EndpointTable) -> None:
-        """`table` is the result of the assignments."""
+        """Applies the certificates and passwords in the assignments, and `table`, which results from them."""
         if assignments.complete:
             self._certificates, self._thumbprint, self._passwords = {}, "", {}
         if assignments.HasField("router"):
@@ -103,7 +106,7 @@ class Routers:
         self.reroute(table)
 
     def reroute(self, table: EndpointTable) -> None:
-        """Has the routers serve by a new table, with the certificates that they have."""
+        """Gives the routers a new endpoint table; their certificates stay."""
         self._table = table
         self._version += 1
         self._notify()
@@ -115,7 +118,7 @@ class Routers:
         await self._until(lambda: all(r.instance is None or r.applied >= version for r in self._routers))
 
     async def drained(self) -> None:
-        """As `applied`; and their requests to draining tasks have ended, or have had REQUESTS_SECONDS."""
+        """Waits for `applied`, then for requests to draining tasks to end, for up to REQUESTS_SECONDS."""
         await self.applied()
         loop = asyncio.get_running_loop()
         while awaited := {address for address, until in self._draining.items() if until > loop.time()}:

@@ -50,7 +50,10 @@ class Origin:
 
 
 def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_file: ReadFile) -> Origin:
-    """Raises ComposeError. `read_file` gets the path "-" for standard input."""
+    """Finds the project's files, name, variables and profiles.
+
+    Raises ComposeError. `read_file` gets the path "-" for standard input.
+    """
     variables, findings = Variables(environment), Diagnostics()
     named = options.env_files or _listed(environment.get("COMPOSE_ENV_FILES", ""), ",")
     paths = _paths(options.files, cwd)

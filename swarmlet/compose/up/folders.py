@@ -40,7 +40,7 @@ def is_written_by_container(folder: Path, project: Path) -> bool:
 
 
 def is_database(file: Path) -> bool:
-    """Raises OSError."""
+    """Whether the file is an SQLite database. Raises OSError."""
     with file.open("rb") as stream:
         start = stream.read(len(_SQLITE))
     return start == _SQLITE or (not start and file.suffix in (".db", ".sqlite", ".sqlite3"))
@@ -107,7 +107,10 @@ def pack(entries: list[Entry]) -> bytes:
 
 
 def _walk(folder: Path, hidden: Set[Path] = frozenset()) -> Iterator[Entry]:
-    """All below the folder, each folder before its content. Follows no link, and leaves out `.git`."""
+    """Yields everything below the folder, each folder before its content.
+
+    Follows no link, and leaves out `.git`.
+    """
     left = [folder]
     while left:
         parent = left.pop()

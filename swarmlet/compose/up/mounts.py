@@ -110,7 +110,7 @@ class Mounts:
         return mount["type"] == "bind" and bool(source in self._written or is_inside or mount.get(LOCAL))
 
     def _relative(self, path: Path) -> str:
-        """The same on each computer that has the project."""
+        """Returns the path relative to the project or to `~`, which is the same on every computer."""
         written = self._written.get(str(path), "")
         return (
             os.path.normpath(written) if written.startswith("~") else os.path.relpath(path, self._directory)
@@ -184,7 +184,7 @@ class Mounts:
         return f"{pinned if is_local(driver) else ''}volume {name}"
 
     def _files(self, service: str, mount: Mount, user: str) -> tuple[list[dict[str, Any]], str]:
-        """The references to the configs that hold the source, and the line's end."""
+        """The references to the configs that hold the source, and the end of the line for the user."""
         source, is_writable = Path(mount["source"]), not mount.get("read_only")
         self._check_source(source, mount)
         target = PurePosixPath(mount.get("target", ""))
@@ -280,7 +280,7 @@ def _may_create(mount: Mount) -> bool:
 
 
 def _slug(path: str) -> str:
-    """A part of a name, which differs for each path."""
+    """Returns a part of a name that is unique to the path."""
     if re.fullmatch(r"[a-zA-Z0-9]([a-zA-Z0-9._]*[a-zA-Z0-9])?", path):
         return path
     words = re.findall(r"[a-zA-Z0-9]+", path.partition("+")[0])

@@ -16,7 +16,7 @@ def object_name(name: str) -> str:
 
 
 def dns_name(name: str) -> str:
-    """Like `object_name`, for services and networks."""
+    """Returns a valid name for a service or network, as `object_name` does for a config."""
     return _valid(name, re.sub(r"[^a-zA-Z0-9_-]", "-", name))
 
 

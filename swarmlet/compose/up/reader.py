@@ -61,7 +61,7 @@ class _Reader(Reader):
     written: dict[str, str] = field(default_factory=dict)
 
     def documents(self, source: Source, directory: Path) -> Iterator[File]:
-        """Each YAML document of the file overrides the earlier ones."""
+        """Yields the YAML documents of the file; each overrides the earlier ones."""
         lines = source.text.split("\n")
         skipped = 0
         for _ in range(INCLUDED_MAX):
@@ -150,7 +150,10 @@ def _with_implied_dependencies(service: dict[str, Any]) -> dict[str, Any]:
 
 
 def _active(services: Mapping[str, Any], profiles: Sequence[str], selected: Collection[str]) -> set[str]:
-    """Naming a service enables its profiles."""
+    """Returns the selected or enabled services, with their dependencies.
+
+    Naming a service enables its profiles.
+    """
     if unknown := sorted(set(selected) - services.keys()):
         raise ComposeError(f"no such service: {', '.join(unknown)}")
     requested = {*profiles, *(each for name in selected for each in services[name].get("profiles", ()))}

@@ -81,7 +81,7 @@ def by_target(mounts: Sequence[Mount]) -> list[Mount]:
 
 
 def _tmpfs(text: str, ignored: set[str]) -> Mount:
-    """`PATH[:OPTIONS]` as a mount. Raises ValueError."""
+    """Parses `PATH[:OPTIONS]` as a tmpfs mount. Raises ValueError."""
     target, _, listed = text.partition(":")
     options = dict(option.partition("=")[::2] for option in listed.split(",") if option)
     tmpfs: dict[str, Any] = {"exec": options.pop("exec", None) is not None}
@@ -158,7 +158,10 @@ def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
 
 
 def _set_ports(service: dict[str, Any], ignored: set[str]) -> None:
-    """The routing mesh publishes a port once, on one address or on all, and needs a virtual address."""
+    """Adapts the service's ports to the routing mesh.
+
+    The routing mesh publishes a port once, on one address or on all, and needs a virtual address.
+    """
     ports: list[dict[str, Any]] = []
     routed: dict[tuple[int, int, str], dict[str, Any]] = {}
     for port in service.get("ports", ()):

@@ -36,7 +36,7 @@ class Translation:
 
 
 def translate(application: Application, deployed: Deployed) -> Translation:
-    """Raises ComposeError with all errors of the project."""
+    """Translates a Compose application to a stack. Raises ComposeError with all errors of the project."""
     name = application.origin.name
     project = replace(application.project, stack=name)
     services = project.section("services")
@@ -95,7 +95,10 @@ def _name_login_services(application: Application, service: Mapping[str, Any]) -
 
 
 def _dependencies(application: Application, name: str) -> dict[str, Any]:
-    """A service's name resolves once it is healthy, so that is when it counts as started."""
+    """Returns the service's `depends_on` for the stack.
+
+    A service's name resolves once it is healthy, so that is when it counts as started.
+    """
     project = application.project
     found = {}
     for other, dependency in project.section("services")[name].get("depends_on", {}).items():
@@ -139,7 +142,7 @@ def _shared_mounts(mounts: Mapping[str, Sequence[Mount]], other: str, mode: str)
 
 
 def _bound(application: Application, mount: Mount) -> Mount:
-    """A volume that only stands for a folder of the project is a bind mount of that folder."""
+    """Turns a volume that only stands for a folder of the project into a bind mount of that folder."""
     volume = application.project.section("volumes").get(mount.get("source", ""), {})
     options, directory = volume.get("driver_opts", {}), application.origin.directory
     if mount["type"] != "volume" or "bind" not in options.get("o", "").split(",") or "device" not in options:

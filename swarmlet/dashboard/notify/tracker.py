@@ -88,7 +88,7 @@ def _open(entry: pb.NotifiedProblem, problem: Problem, now: float) -> bool:
 
 
 def _close(entry: pb.NotifiedProblem, absent_seconds: float, now: float) -> bool:
-    """For a problem that is not present; returns whether it is still to be remembered."""
+    """Ages the entry of an absent problem, resolving it in time. Returns whether to keep the entry."""
     age_seconds = now - entry.changed_at_seconds
     if entry.is_pending:
         return age_seconds < UNDELIVERED_SECONDS_MAX

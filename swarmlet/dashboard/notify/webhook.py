@@ -88,7 +88,7 @@ def payload(
 
 
 async def post(url: str, body: dict[str, Any]) -> None:
-    """Raises PostFailed."""
+    """Posts the body as JSON. Raises PostFailed."""
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
     data = json.dumps(body, ensure_ascii=False).encode()
     try:

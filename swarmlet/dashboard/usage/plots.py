@@ -28,7 +28,10 @@ class Plots:
         self._shared: dict[tuple[str, str], tuple[float, asyncio.Task[Row]]] = {}
 
     async def of(self, kind: str, object_id: str) -> Row:
-        """`kind` is "service" or "node". With `error` instead of the points if the swarm cannot answer."""
+        """Returns the plots of a service or node.
+
+        `kind` is "service" or "node". With `error` instead of the points if the swarm cannot answer.
+        """
         now, key = time.monotonic(), (kind, object_id)
         self._shared = {
             other: (at, task)

@@ -33,7 +33,7 @@ class UsagePoller(SharedPoller):
         self._known: dict[str, tuple[float, list[pb.TaskStats]]] = {}
 
     def sums(self) -> dict[str, Any]:
-        """By service and node: percent of one processor, and bytes of memory."""
+        """Returns the usage by service and node: percent of one processor, and bytes of memory."""
         services: dict[str, list[float]] = defaultdict(lambda: [0, 0])
         nodes: dict[str, list[float]] = {}
         for node_id, tasks in self._fresh():
@@ -45,7 +45,7 @@ class UsagePoller(SharedPoller):
         return {"services": services, "nodes": nodes}
 
     def tasks_of(self, object_id: str) -> dict[str, list[float]]:
-        """For each task of a service or node: also the memory limit, and bytes received and sent."""
+        """Returns CPU percent, memory, its limit, and bytes in and out for each task of a service or node."""
         return {
             task.task_id: [
                 round(task.cpu_percent, 1),

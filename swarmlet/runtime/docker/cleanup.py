@@ -224,5 +224,5 @@ class ImageCleanup:
 
 
 def _tags(image: Json) -> set[str]:
-    """With containerd's image store, the engine lists digests among the tags."""
+    """Returns the image's tags, without the digests that containerd's image store lists among them."""
     return {tag for tag in image.get("RepoTags") or () if "@" not in tag}

@@ -275,7 +275,7 @@ def _port(port: pb.PortConfig) -> str:
 
 
 def _extra_hosts(line: str) -> list[str]:
-    """The service API has the form of /etc/hosts, the container API HOST:IP."""
+    """Converts a line of /etc/hosts, as the service API has it, to the container API's HOST:IP."""
     words = line.split()
     if len(words) < 2:
         raise TaskRejected(f"invalid host entry {line!r}: write IP HOST [ALIAS...]")
@@ -283,7 +283,7 @@ def _extra_hosts(line: str) -> list[str]:
 
 
 def _memory_and_swap(resources: pb.ResourceRequirements) -> int:
-    """The engine's limit is for memory and swap together; 0 leaves it to the engine."""
+    """Returns the engine's limit for memory and swap together; 0 leaves it to the engine."""
     if not resources.HasField("swap_bytes") or not resources.limits.memory_bytes:
         return 0
     return -1 if resources.swap_bytes == -1 else resources.limits.memory_bytes + resources.swap_bytes

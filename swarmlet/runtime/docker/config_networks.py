@@ -23,12 +23,15 @@ NAMES_MAX = 256
 
 
 def config_names(listed: Iterable[Mapping[str, Any]]) -> list[str]:
-    """For the node's description. `listed`: the engine's networks."""
+    """Returns the names of the config-only networks among `listed`, for the node's description."""
     return sorted(each["Name"] for each in listed if each.get("ConfigOnly"))[:NAMES_MAX]
 
 
 async def list_config_networks(engine: Engine) -> list[pb.Network]:
-    """Raises EngineRefused and EngineUnavailable, like the others here."""
+    """Lists the engine's config-only networks.
+
+    Raises EngineRefused and EngineUnavailable, like the others here.
+    """
     return [_network(each) for each in await engine.call(APIClient.networks) if each.get("ConfigOnly")]
 
 
@@ -42,7 +45,7 @@ async def create_config_network(engine: Engine, spec: pb.NetworkSpec) -> str:
 
 
 async def remove_config_network(engine: Engine, network_id: str) -> None:
-    """Raises NotFound, also for the engine's other networks."""
+    """Removes a config-only network. Raises NotFound, also for the engine's other networks."""
     if all(each.id != network_id for each in await list_config_networks(engine)):
         raise NotFound(f"network {network_id} not found")
     await engine.call(APIClient.remove_network, network_id)
@@ -70,7 +73,7 @@ async def with_configuration(engine: Engine, network: pb.Network) -> pb.Network:
 
 
 def _create(client: APIClient, body: Mapping[str, Any]) -> Any:
-    """The client's own `create_network` does not know ConfigOnly."""
+    """Creates a network from a raw body: the client's own `create_network` does not know ConfigOnly."""
     return client._result(client._post_json(client._url("/networks/create"), data=body), json=True)  # type: ignore[attr-defined]
 
 

@@ -36,7 +36,7 @@ class EngineDisk:
         return max(disks, key=used_percent, default=None)
 
     async def measure_images(self) -> pb.Disk | None:
-        """As `measure`, of the disk on which removing images makes room."""
+        """Measures the disk on which removing images frees space, like `measure`."""
         return await self._measure(await self._image_directory())
 
     async def _image_directory(self) -> str:

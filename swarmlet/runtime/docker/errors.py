@@ -39,7 +39,7 @@ _PASSWORD = re.compile(r"\b(pass(?:word2?)?|secret)=(?:,,|[^,])*")
 
 
 def without_passwords(text: str) -> str:
-    """The error of a failed mount repeats the volume's options, and viewers may read it."""
+    """Masks passwords: the error of a failed mount repeats the volume's options, and viewers may read it."""
     return _PASSWORD.sub(_masked, text) if "failed to mount" in text else text
 
 

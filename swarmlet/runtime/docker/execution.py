@@ -105,7 +105,7 @@ class Command(Attachment):
         return int(state["ExitCode"] or 0)
 
     async def close(self) -> None:
-        """Also kills the command, which the engine would let run on without a connection."""
+        """Closes the streams and kills the command, which the engine would otherwise let run on."""
         await super().close()
         try:
             state = await self._inspect()

@@ -48,7 +48,7 @@ async def health_output(engine: Engine, container: Container) -> str:
 
 
 def _memory_cause(container: Container, state: Json) -> str:
-    """Empty unless the container has ended for lack of memory, or seems to have."""
+    """Returns the cause if the container has ended for lack of memory, or seems to have; else empty."""
     if state.get("OOMKilled"):
         return OUT_OF_MEMORY
     # containerd misses the kernel's notice now and then, most often right after the start.
@@ -58,7 +58,7 @@ def _memory_cause(container: Container, state: Json) -> str:
 
 
 async def _state(engine: Engine, container: Container) -> Json:
-    """Empty if the engine does not respond at once."""
+    """Returns the container's State; empty if the engine does not respond at once."""
     with suppress(SwarmletError, TimeoutError):
         async with asyncio.timeout(_DETAILS_TIMEOUT_SECONDS):
             return dict((await engine.inspect(container.id) or {}).get("State", {}))
@@ -91,12 +91,15 @@ async def _restart_since(engine: Engine, state: Json) -> str:
 
 
 def _seconds(text: str | None) -> float:
-    """Since the epoch; 0 for a time that was never set."""
+    """Parses a timestamp to seconds since the epoch; 0 for a time that was never set."""
     return 0.0 if not text or text.startswith("0001") else datetime.fromisoformat(text).timestamp()
 
 
 def _stop_signal(container: Container) -> int:
-    """Its number, as in the engine's events. Other signals, such as SIGHUP, do not ask for an end."""
+    """Returns the stop signal's number, as in the engine's events.
+
+    Others, such as SIGHUP, do not ask for an end.
+    """
     name = str(container.inspected.get("Config", {}).get("StopSignal") or "TERM").upper().removeprefix("SIG")
     with suppress(KeyError, ValueError):
         if name.startswith("RTMIN"):

@@ -32,7 +32,10 @@ class ImageRecords:
             self.pulled[image_id] = self.pulled.pop(image_id)
 
     def used_by(self, service_id: str, image_id: str, rollback_id: str | None = None) -> None:
-        """`rollback_id`: empty if this node has no other image for a rollback; None if that is not known."""
+        """Records the image that a service uses, and the one for its rollback.
+
+        `rollback_id`: empty if this node has no other image for a rollback; None if that is not known.
+        """
         self.used(image_id)
         earlier = self.services.get(service_id, [])
         if rollback_id is None:
@@ -61,7 +64,7 @@ class ImageRecords:
 
     @classmethod
     def load(cls, path: Path) -> ImageRecords:
-        """Blocks."""
+        """Reads the records; returns empty ones if the file is missing or invalid. Blocks."""
         try:
             stored: dict[str, Any] = json.loads(path.read_bytes())
             settings = ParseDict(stored["settings"], pb.ImageCleanup(), ignore_unknown_fields=True)

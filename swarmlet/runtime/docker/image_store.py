@@ -33,7 +33,7 @@ def uses_containerd(info: Mapping[str, Any]) -> bool:
 
 
 def image_directory(info: Mapping[str, Any]) -> str:
-    """`info` is the engine's description. Its data directory, unless containerd's is known to have them."""
+    """Returns where images are: the engine's data directory, unless containerd's is known to have them."""
     data_root = str(info.get("DockerRootDir", ""))
     if not uses_containerd(info):
         return data_root

@@ -36,7 +36,7 @@ class Inventory:
         self._listing = asyncio.Lock()
 
     async def current(self) -> pb.VolumeInventory:
-        """Incomplete unless `follow` has listed the volumes."""
+        """Returns the inventory, which is incomplete unless `follow` has listed the volumes."""
         if self._is_listed is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_listed.wait(), _FIRST_LIST_TIMEOUT_SECONDS)
@@ -82,7 +82,10 @@ class Inventory:
 
 
 def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
-    """Blocks. Superseded copies come first, so that they are reported even if not all volumes are."""
+    """Builds the inventory from the engine's volumes.
+
+    Blocks. Superseded copies come first, so that they are reported even if not all volumes are.
+    """
     found = [
         (volume["Name"], read_mark(volume))
         for volume in volumes
@@ -102,7 +105,7 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
 
 
 def _unnamed(volumes: list[Json]) -> pb.VolumeInventory:
-    """Those without a name that hold data or belong to a pinned service. Blocks."""
+    """Returns an inventory of the unnamed volumes that hold data or belong to a pinned service. Blocks."""
     inventory = pb.VolumeInventory()
     for volume in sorted((v for v in volumes if ANONYMOUS.fullmatch(v["Name"])), key=lambda v: v["Name"]):
         record, _ = read_record(volume)

@@ -56,7 +56,10 @@ class LogLimit:
             return self._defaults
 
     async def _probe(self, image: str) -> Json:
-        """The engine shows its log options only in containers, so one is created and never started."""
+        """Returns the engine's default log options.
+
+        Only containers show them, so one is created but not started.
+        """
         name = self._probe_name
         config = {"Image": image, "Entrypoint": ["none"], "HostConfig": {"NetworkMode": "none"}}
         # A daemon that was killed may have left it.

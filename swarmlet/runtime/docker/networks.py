@@ -64,7 +64,10 @@ def on_networks(config: Json, endpoints: Sequence[NetworkEndpoint]) -> Json:
 
 
 def connect_container(client: APIClient, container: str, network: str, settings: Mapping[str, Any]) -> None:
-    """For `Engine.call`. `settings`: as in the engine's API (EndpointSettings)."""
+    """Connects a container to a network.
+
+    For `Engine.call`. `settings`: as in the engine's API (EndpointSettings).
+    """
     addresses = settings.get("IPAMConfig") or {}
     client.connect_container_to_network(
         container,
@@ -105,7 +108,7 @@ class EngineNetworks:
             self._users[attachment.network.id][task.id] = task
 
     def tasks(self) -> Collection[pb.Task]:
-        """Those that use networks."""
+        """Returns the tasks that use networks."""
         return {task.id: task for users in self._users.values() for task in users.values()}.values()
 
     def overlay_addresses(self, task: pb.Task) -> list[tuple[str, str]]:
@@ -173,7 +176,7 @@ class EngineNetworks:
                 _log.info("removed the tasks and networks of an earlier node on this host", node=owner)
 
     async def _remove_container(self, container: str) -> None:
-        """Its volumes stay."""
+        """Stops and removes a container, but not its volumes."""
         try:
             await self._engine.call_unless_done(APIClient.stop, container)
             await self._engine.call_unless_done(APIClient.remove_container, container, force=True)

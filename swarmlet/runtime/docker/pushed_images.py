@@ -96,7 +96,7 @@ class PushedImages:
     async def answer(
         self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.ImageAnswer, None]:
-        """Raises SwarmletError."""
+        """Carries out an image operation, and yields its responses. Raises SwarmletError."""
         match call.WhichOneof("operation"):
             case "inspect":
                 yield pb.ImageAnswer(facts=await self._inspect(call.name, call.inspect.diff_ids))

@@ -61,7 +61,10 @@ class NetworkRecovery:
         self.check_engine()
 
     def check_engine(self) -> None:
-        """Call it when the engine has started, or has got a network that standalone containers may join."""
+        """Schedules a check of the containers.
+
+        Call it when the engine has started, or has got a network that standalone containers may join.
+        """
         self._attempts.clear()
         self._is_due.set()
 
@@ -69,7 +72,7 @@ class NetworkRecovery:
         await self._background.cancel()
 
     async def _watch_routes(self) -> None:
-        """A network that is created right after the host has got a subnet must avoid it."""
+        """Reports changes of the host's routes: a network created right after must avoid a new subnet."""
         known: frozenset[IPv4Network] = await asyncio.to_thread(routed_subnets)
         while True:
             await asyncio.sleep(POLL_SECONDS)
@@ -192,9 +195,10 @@ def _is_of_task(settings: Json, task_id: str) -> bool:
 
 
 def _failed_to_restart(inspected: Json) -> bool:
-    """The engine tries once when it starts, which is before the daemon does, and keeps the error.
+    """Whether the engine failed to restart the container by its restart policy.
 
-    A container that a user has stopped has none; one that has never run was refused to its user.
+    The engine tries once when it starts, which is before the daemon does, and keeps the error. A container
+    that a user has stopped has none; one that has never run was refused to its user.
     """
     policy = (inspected["HostConfig"].get("RestartPolicy") or {}).get("Name") or "no"
     state = inspected["State"]

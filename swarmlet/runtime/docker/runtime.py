@@ -95,30 +95,30 @@ class DockerRuntime(Containers):
         """As `Overlays.key_use`."""
 
     def set_overlay_support(self, why_not: str, balancer: str, why_no_encryption: str) -> None:
-        """Call it before the first task.
+        """Records what overlay networks can do here. Call it before the first task.
 
-        `why_not` says why tasks cannot be on overlay networks, and is empty if they can;
-        `why_no_encryption` says the same of encrypted ones.
+        `why_not` says why tasks cannot be on overlay networks, and is empty if they can; `why_no_encryption`
+        says the same of encrypted ones.
         """
         self.networks.why_no_overlays = why_not
         self.networks.why_no_encryption = why_no_encryption
         self.balancer = balancer
 
     def follow_volumes(self, changed: Callable[[], None]) -> None:
-        """From now on `describe` lists the engine's volumes; `changed` is called when they differ."""
+        """Starts to track the engine's volumes for `describe`; `changed` is called when they change."""
         self._background.begin(self.inventory.follow(changed, self._transfers.remove_leftovers))
 
     def follow_images(self, changed: Callable[[], None]) -> None:
-        """From now on `describe` lists the engine's pushed images; `changed` is called when they differ."""
+        """Starts to track the engine's pushed images for `describe`; `changed` is called when they change."""
         self._background.begin(self.pushed_images.follow(changed))
 
     def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
-        """From now on images are cleaned up, and `describe` has the disk; `changed` is called for that."""
+        """Starts image cleanup, and tracks the disk for `describe`; `changed` is called when that changes."""
         self.cleanup.load(records)
         self._background.begin(self.cleanup.run(changed))
 
     async def describe(self) -> pb.NodeDescription:
-        """Raises EngineUnavailable."""
+        """Describes the node from the engine's info. Raises EngineUnavailable."""
         info = await self.engine.call(APIClient.info)
         self._info = info
         self.networks.why_no_overlays = why_unsupported(info) or self.networks.why_no_overlays
@@ -173,7 +173,7 @@ class DockerRuntime(Containers):
         return DockerController(self, task, resources, progress)
 
     async def leftovers(self) -> Sequence[str]:
-        """Raises EngineUnavailable."""
+        """Returns the ids of the tasks that have containers. Raises EngineUnavailable."""
         found = {entry["Labels"].get(TASK_ID_LABEL, "") for entry in await self.engine.containers()}
         return sorted(found - {""})
 
@@ -189,7 +189,7 @@ class DockerRuntime(Containers):
         await self.networks.collect()
 
     async def disk_usage(self) -> Sequence[pb.DiskUsageKind]:
-        """Everything that the engine stores: images and volumes do not belong to a single user."""
+        """Returns the engine's whole disk usage: images and volumes do not belong to a single user."""
         return await docker_usage.disk_usage(self.engine)
 
     async def disk_space(self) -> pb.Disk | None:
@@ -296,7 +296,10 @@ class DockerController(Controller):
         await self._until_ended(container)
 
     async def _has_lost_its_socket(self, container: Container) -> bool:
-        """As after a restart of the socket unit. Not for a task that no other would replace."""
+        """Whether the container has mounted a daemon socket that was removed since.
+
+        That happens when the socket unit restarts. False for a task that no other would replace.
+        """
         sockets, spec = self._runtime.api_sockets, self._task.spec
         if spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or not spec.container_spec.mounts:
             return False
@@ -535,7 +538,7 @@ class DockerController(Controller):
         return container if container.is_running else None
 
     async def _kill(self, container: Container, signal: str) -> bool:
-        """False if the container no longer runs."""
+        """Sends the container a signal. Returns False if it no longer runs."""
         with _engine_errors(TaskFailed):
             try:
                 await self._runtime.engine.call(APIClient.kill, container.id, signal)

@@ -70,7 +70,10 @@ class StandaloneNetworks:
             await self._made.leave()
 
     def check_soon(self) -> None:
-        """Call it when the engine may have lost a network, such as by `docker network prune`."""
+        """Schedules a check.
+
+        Call it when the engine may have lost a network, such as by `docker network prune`.
+        """
         # The engine tells its driver before it forgets the network.
         asyncio.get_running_loop().call_later(REMOVAL_SECONDS, self._wake.set)
 
@@ -125,7 +128,10 @@ class StandaloneNetworks:
         return is_done
 
     async def _keep_one(self, network: pb.Network) -> bool:
-        """A network that the engine refuses does not hold up the others."""
+        """Keeps one network on the engine.
+
+        A refusal is only logged, so that it does not hold up the others.
+        """
         try:
             return await self._made.keep(network)
         except EngineRefused as error:

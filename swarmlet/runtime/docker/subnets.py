@@ -31,7 +31,7 @@ def routed_subnets() -> frozenset[IPv4Network]:
 
 
 def subnets_of(entry: Mapping[str, Any]) -> list[IPNetwork]:
-    """Of a network in the engine's list."""
+    """Returns the subnets of a network in the engine's list."""
     found = []
     for config in (entry.get("IPAM") or {}).get("Config") or ():
         with suppress(ValueError):
@@ -40,7 +40,10 @@ def subnets_of(entry: Mapping[str, Any]) -> list[IPNetwork]:
 
 
 def described_subnets(routed: Iterable[IPv4Network], listed: Iterable[Mapping[str, Any]]) -> list[str]:
-    """For the node's description, the largest first. `listed`: the engine's networks."""
+    """Returns the subnets in use for the node's description, largest first.
+
+    `listed`: the engine's networks.
+    """
     own = (each for each in listed if each.get("Driver") != networks.ENGINE_DRIVER)
     found = {*routed, *(subnet for each in own for subnet in subnets_of(each) if subnet.version == 4)}
     return [str(each) for each in sorted(found, key=lambda each: (each.prefixlen, str(each)))[:SUBNETS_MAX]]

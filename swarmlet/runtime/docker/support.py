@@ -22,7 +22,7 @@ _ROOTLESS = "the engine is rootless, so overlay networks and the routing mesh ca
 
 
 def why_unsupported(info: Mapping[str, Any]) -> str:
-    """From the engine's description; empty for Docker Engine run by root."""
+    """Returns why the engine with this description is not supported; empty for Docker Engine run by root."""
     if "BuildahVersion" in info:
         return _PODMAN
     return _ROOTLESS if "name=rootless" in (info.get("SecurityOptions") or ()) else ""

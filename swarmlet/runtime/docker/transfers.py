@@ -47,7 +47,7 @@ class Transfers:
     async def answer(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        """Raises SwarmletError."""
+        """Carries out a volume operation, and yields its responses. Raises SwarmletError."""
         if self._calls >= archives.TRANSFERS_MAX:
             raise Unavailable(f"{archives.TRANSFERS_MAX} volumes are being copied already: try again later")
         self._calls += 1
@@ -151,7 +151,10 @@ class Transfers:
         yield pb.VolumeAnswer(is_done=True)
 
     async def _check_is_new(self, call: pb.VolumeCall) -> bool:
-        """False if an earlier attempt of this move made the volume. Raises AlreadyExists for any other."""
+        """Whether the volume is absent: False if an earlier attempt of this move made it.
+
+        Raises AlreadyExists for any other.
+        """
         volume = await self._engine.find(APIClient.inspect_volume, call.name)
         if volume is not None and not _is_of_move(volume, call.move_id):
             raise AlreadyExists(f"it has a volume {call.name} already")
@@ -215,7 +218,7 @@ class Transfers:
             _log.warning("cannot remove the temporary volume of an import", volume=name, error=str(error))
 
     async def _remove(self, name: str, move_id: str) -> None:
-        """With `move_id`, only if that move made the volume."""
+        """Removes the volume; with `move_id`, only if that move made it."""
         volume = await self._volume(name)
         if move_id and not _is_of_move(volume, move_id):
             return
@@ -257,7 +260,10 @@ async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
 
 
 def _directory(volume: Json) -> Path:
-    """Raises FailedPrecondition for a volume whose data the engine does not keep itself."""
+    """Returns the volume's data directory.
+
+    Raises FailedPrecondition for a volume whose data the engine does not keep itself.
+    """
     directory = volume_files.data_path(volume)
     if not directory.is_dir():
         raise FailedPrecondition(f"the daemon cannot reach the engine's {directory}")

@@ -114,7 +114,7 @@ class UnnamedVolumes:
         return True
 
     async def _remove(self, name: str) -> bool:
-        """False if it is gone already, or if a container uses it."""
+        """Removes the volume. Returns False if it is gone already, or if a container uses it."""
         try:
             await self._engine.call_long(APIClient.remove_volume, name)
         except EngineRefused as error:

@@ -20,7 +20,7 @@ from swarmlet.runtime.docker.volume_files import is_pinned
 
 
 async def container_usage(engine: Engine, container_id: str) -> Usage:
-    """Counted like Docker's own command: memory without file cache that can be dropped."""
+    """Returns the container's usage, counted as Docker's CLI does: memory without reclaimable file cache."""
     stats = await engine.call(APIClient.stats, container_id, stream=False, one_shot=True)
     memory = stats.get("memory_stats") or {}
     details = memory.get("stats") or {}
@@ -45,7 +45,10 @@ async def container_usage(engine: Engine, container_id: str) -> Usage:
 
 
 async def disk_usage(engine: Engine) -> list[pb.DiskUsageKind]:
-    """As `docker system df` shows it. Docker Engine 20.10 does this for one caller at a time."""
+    """Returns the disk usage as `docker system df` shows it.
+
+    Docker Engine 20.10 does this for one caller at a time.
+    """
     usage = await engine.call_long(APIClient.df)
     images = usage.get("Images") or ()
     shared = usage.get("LayersSize") or 0
@@ -73,7 +76,7 @@ async def disk_usage(engine: Engine) -> list[pb.DiskUsageKind]:
 
 
 def _kind(name: str, items: Sequence[tuple[pb.DiskUsageItem, bool]]) -> pb.DiskUsageKind:
-    """`items` come with whether they are in use."""
+    """Sums up one kind of item; each of `items` comes with whether it is in use."""
     kind = pb.DiskUsageKind(type=name, total=len(items), items=[item for item, _ in items])
     for item, is_active in items:
         size_bytes = 0 if item.shared else item.size_bytes
@@ -160,7 +163,10 @@ async def prune(
 
 
 async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
-    """One by one: with two `label!` filters, the engine's own prune spares only containers that have both."""
+    """Removes stopped containers one by one.
+
+    With two `label!` filters, the engine's own prune spares only containers that have both.
+    """
     stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
     for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
         labels = container.get("Labels") or {}
@@ -187,7 +193,10 @@ def _matches_labels(labels: Mapping[str, str], options: pb.PruneOptions) -> bool
 
 
 async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
-    """Only anonymous ones: engines before 23.0 would also prune named ones, with the data of services."""
+    """Removes unused anonymous volumes.
+
+    Engines before 23.0 would also prune named ones, with the data of services.
+    """
     for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
         is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])

@@ -60,7 +60,7 @@ def write_mark(volume: Json, mark: pb.VolumeMark) -> None:
 
 
 def remove_mark(volume: Json) -> None:
-    """Raises OSError."""
+    """Removes the volume's mark. Raises OSError."""
     path = Path(volume["Mountpoint"]).with_name(_MARK)
     path.unlink(missing_ok=True)
     sync_directory(path.parent)
@@ -78,7 +78,7 @@ def read_record(volume: Json) -> tuple[pb.UnnamedVolume | None, int]:
 
 
 def write_record(volume: Json, record: pb.UnnamedVolume) -> None:
-    """Raises OSError."""
+    """Writes the record of an unnamed volume. Raises OSError."""
     replace_file(Path(volume["Mountpoint"]).with_name(_RECORD), [json_format.MessageToJson(record).encode()])
 
 

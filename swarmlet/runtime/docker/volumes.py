@@ -25,10 +25,10 @@ _log = structlog.get_logger(__name__)
 
 
 async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
-    """Call it before a container is created with these mounts. Raises TaskRejected.
+    """Checks the options of existing volumes before a container is created with these mounts.
 
-    A volume with other options is removed if it is unused and has no data of its own. A mount without
-    options takes any volume: somebody may have created it by hand.
+    Raises TaskRejected. A volume with other options is removed if it is unused and has no data of its own. A
+    mount without options takes any volume: somebody may have created it by hand.
     """
     for mount in mounts:
         driver = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
@@ -73,7 +73,7 @@ async def other_writer(engine: Engine, task: pb.Task) -> str:
 
 
 async def _remove(engine: Engine, name: str) -> bool:
-    """False if a container uses it."""
+    """Removes the volume. Returns False if a container uses it."""
     try:
         await engine.call(APIClient.remove_volume, name)
     except EngineRefused as error:

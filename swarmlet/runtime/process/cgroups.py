@@ -99,7 +99,10 @@ class ControlGroups:
         return {name: values for name, values in chosen.items() if desired[name] > 0}
 
     def _delegate(self) -> None:
-        """Version 2 offers a controller to children only when every parent was told to."""
+        """Enables the memory, cpu and pids controllers.
+
+        Version 2 offers a controller to children only when every parent was told to.
+        """
         owner = self._root / _PARENT / self._owner
         try:
             owner.mkdir(parents=True, exist_ok=True)

@@ -132,7 +132,10 @@ def plan_command(program: Program, spec: pb.ExecSpec) -> Program:
 
 
 def stop_signal_of(spec: pb.ContainerSpec) -> signal.Signals:
-    """SIGTERM unless the spec names another: `9`, `KILL` or `SIGKILL`. Raises TaskRejected."""
+    """Returns the stop signal, SIGTERM unless the spec names another: `9`, `KILL` or `SIGKILL`.
+
+    Raises TaskRejected.
+    """
     text = spec.stop_signal.strip().upper()
     if not text:
         return signal.SIGTERM
@@ -147,7 +150,10 @@ def stop_signal_of(spec: pb.ContainerSpec) -> signal.Signals:
 
 
 def credentials_of(user: str, groups: Sequence[str]) -> Credentials | None:
-    """None for the daemon's own user. Raises TaskRejected for one that does not exist or is not allowed."""
+    """Resolves a user and groups to ids.
+
+    None for the daemon's own user. Raises TaskRejected for one that does not exist or is not allowed.
+    """
     if not user and not groups:
         return None
     name, _, group = user.partition(":")

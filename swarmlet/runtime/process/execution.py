@@ -194,7 +194,10 @@ class ProgramConnection(_Streams):
     async def launch(
         self, launch: Callable[[Redirection], Awaitable[SupervisedProgram]]
     ) -> SupervisedProgram:
-        """Raises TaskFailed, also if the client has gone."""
+        """Launches the program with its streams redirected to this connection.
+
+        Raises TaskFailed, also if the client has gone.
+        """
         if self._is_closed:
             raise TaskFailed("task: stopped before it was started")
         # Not for `close` any more: the descriptors must stay what they are until the supervisor has them.

@@ -28,7 +28,10 @@ class HealthCheck:
 
     @staticmethod
     def from_spec(config: pb.HealthConfig) -> HealthCheck | None:
-        """None if the spec has no test, or NONE. Raises TaskRejected for an unknown kind of test."""
+        """Builds the health check.
+
+        None if the spec has no test, or NONE. Raises TaskRejected for an unknown kind of test.
+        """
         if not config.test or config.test[0] == "NONE":
             return None
         kind, *words = config.test

@@ -102,7 +102,7 @@ class LogClock:
 
 
 def _add(notes: list[tuple[int, float]], size: int, time: float) -> bool:
-    """False when nothing was written since the last note."""
+    """Appends a note of the size. Returns False when nothing was written since the last note."""
     if notes and size < notes[-1][0]:
         notes.clear()
     if notes and size == notes[-1][0]:
@@ -122,7 +122,7 @@ class LogFile:
         self._rest = b""
 
     def lines(self) -> Iterator[LogRecord]:
-        """Complete lines from where the last call stopped to the present end."""
+        """Yields the complete lines from where the last call stopped to the present end."""
         try:
             file = self._path.open("rb", buffering=0)
         except FileNotFoundError:
@@ -212,7 +212,7 @@ async def read_logs(
 
 
 def _history(files: list[LogFile], options: pb.LogOptions, since: datetime | None) -> Iterator[LogRecord]:
-    """Lazy: the files are read in the thread that iterates it."""
+    """Yields past lines, merged by time. Lazy: the files are read in the thread that iterates it."""
     merged: Iterable[LogRecord] = heapq.merge(
         *(_read(file, until_eof=not options.follow) for file in files), key=lambda record: record.timestamp
     )
@@ -221,7 +221,7 @@ def _history(files: list[LogFile], options: pb.LogOptions, since: datetime | Non
 
 
 def _read(file: LogFile, *, until_eof: bool) -> Iterator[LogRecord]:
-    """Its new lines; the last one also without a newline if nothing more comes."""
+    """Returns the file's new lines; with `until_eof`, also a last one without a newline."""
     return itertools.chain(file.lines(), file.rest() if until_eof else ())
 
 

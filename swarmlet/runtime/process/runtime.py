@@ -150,7 +150,7 @@ class ProcessRuntime:
         await self.forget(task_id)
 
     async def disk_usage(self) -> Sequence[pb.DiskUsageKind]:
-        """Only files written by tasks: there are no images."""
+        """Returns the disk usage of files written by tasks: there are no images."""
         return await self.in_thread(self._disk_usage)
 
     async def disk_space(self) -> pb.Disk | None:
@@ -529,7 +529,7 @@ async def _run_out(execution: Execution) -> None:
 
 
 def remove_tree(directory: Path) -> None:
-    """Also removes directories that the task has made read-only, as Go does with downloaded modules."""
+    """Removes a directory tree, even parts that the task has made read-only, as Go does with its modules."""
     # Root needs no permission, and could be misled by a symlink that a task swaps in.
     if os.geteuid() != 0:
         for parent, names, _ in os.walk(directory):

@@ -178,12 +178,12 @@ class SupervisedProgram(ContainerState):
 
     @property
     def pid(self) -> int:
-        """The program's own; 0 once it has ended."""
+        """The pid of the program, not of its supervisor; 0 once it has ended."""
         return 0 if self.exit_code is not None or self.program is None else self.program.pid
 
     @property
     def program(self) -> ProcessRecord | None:
-        """None until the shell has written the file."""
+        """The program's process; None until the shell has written the file."""
         if self._program is None:
             self._program = _read_recorded(self._directory / "program")
         return self._program

@@ -81,7 +81,7 @@ class CallFailed(Exception):
         return self._details
 
     def trailing_metadata(self) -> tuple[Any, ...]:
-        """Pairs of strings."""
+        """Returns the trailers, as pairs of strings."""
         return self._trailers
 
     @classmethod
@@ -191,7 +191,10 @@ class BlockingChannel:
         self, path: str, request_serializer: Serialize[Q], response_deserializer: Deserialize[A], **_: Any
     ) -> Callable[..., StreamCall[A]]:
         def call(requests: Iterable[Q], *, metadata: Metadata = ()) -> StreamCall[A]:
-            """Takes the requests in a thread of its own, which ends with them or after the call's end."""
+            """Starts the call.
+
+            Sends the requests in a thread of its own, which ends with them or after the call's end.
+            """
             connection = self._connect(None)
             connection.begin(path, b"", None, metadata, is_streaming=True)
             payloads = (request_serializer(request) for request in requests)
@@ -273,7 +276,7 @@ class Connection:
         self._socket.close()
 
     def is_open(self) -> bool:
-        """Between calls nothing arrives but the connection's end."""
+        """Whether the idle connection is open: between calls nothing arrives but its end."""
         return not select.select([self._socket], [], [], 0)[0]
 
     def call(self, path: str, payload: bytes, timeout: float | None, metadata: Metadata = ()) -> bytes:
@@ -349,7 +352,10 @@ class Connection:
             raise CallFailed(StatusCode.UNAVAILABLE, f"{LOST}: {error.strerror}") from error
 
     def _left(self) -> float | None:
-        """Seconds; raises CallFailed when there are none, as 0 would mean not to wait at all."""
+        """Returns the seconds until the deadline.
+
+        Raises CallFailed if none are left: 0 would mean not to wait.
+        """
         if self._deadline is None:
             return None
         left = self._deadline - time.monotonic()

@@ -61,7 +61,7 @@ def request_frame(
     metadata: Metadata,
     is_streaming: bool = False,
 ) -> bytes:
-    """`path` is a gRPC path, "/package.Service/Method"; `timeout` is in seconds."""
+    """Encodes a request frame. `path` is a gRPC path, "/package.Service/Method"; `timeout` is in seconds."""
     _, service, method = path.split("/")
     request = pb.CallRequest(service=service, method=method, payload=payload)
     if timeout is not None:

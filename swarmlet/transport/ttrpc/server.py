@@ -80,7 +80,7 @@ class Server:
     # What generated code calls.
 
     def add_generic_rpc_handlers(self, handlers: object) -> None:
-        """Nothing: the same methods come to `add_registered_method_handlers`."""
+        """Does nothing: the same methods come to `add_registered_method_handlers`."""
 
     def add_registered_method_handlers(self, service: str, methods: Mapping[str, Any]) -> None:
         for name, method in methods.items():
@@ -97,7 +97,7 @@ class Server:
         self._listening = await loop.create_server(self.accept, sock=listener)
 
     async def stop(self, grace: float = 0.0) -> None:
-        """Takes no more calls, gives those at work `grace` seconds, and cancels what is left."""
+        """Stops accepting calls, gives running ones `grace` seconds, and cancels what is left."""
         if self._listening is not None:
             self._listening.close()
         calls = [call for connection in self._connections for call in connection.calls.values()]
@@ -108,7 +108,7 @@ class Server:
         await asyncio.gather(*calls, return_exceptions=True)
 
     def accept(self) -> asyncio.Protocol:
-        """For a connection that is made this very moment."""
+        """Returns the protocol for a connection that is being made right now."""
         return _Connection(self._methods, self._connections)
 
 

@@ -63,7 +63,7 @@ class Client(APIClient):
 def pull_image(
     client: APIClient, image: str, auth_config: dict[str, Any], progressed: Callable[[], None] = lambda: None
 ) -> None:
-    """Raises EngineRefused with the registry's error."""
+    """Pulls the image, calling `progressed` on progress. Raises EngineRefused with the registry's error."""
     by_layer: dict[str | None, object] = {}
     for message in client.pull(image, auth_config=auth_config, stream=True, decode=True):
         raise_for_message(message)
@@ -74,7 +74,10 @@ def pull_image(
 
 
 def raise_for_message(message: dict[str, Any]) -> None:
-    """The engine responds with 200 before it works on an image: later errors are in its progress messages."""
+    """Raises EngineRefused if a progress message has an error.
+
+    The engine responds with 200 before it works on an image: later errors are in its progress messages.
+    """
     if reason := (message.get("errorDetail") or {}).get("message") or message.get("error"):
         raise EngineRefused(200, reason)
 

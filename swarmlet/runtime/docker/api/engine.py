@@ -146,7 +146,7 @@ class Engine:
         return list(await self.call(APIClient.containers, all=True, filters={"label": self._labels}))
 
     async def inspect(self, container: str) -> Json | None:
-        """None when there is no such container. Takes a name or an id."""
+        """Inspects a container by name or id; None if there is none."""
         return await self.find(APIClient.inspect_container, container)
 
     async def image_id(self, name: str) -> str:
@@ -175,7 +175,10 @@ class Engine:
         return found
 
     async def pull(self, image: str, auth: bytes, progressed: Callable[[], None] = lambda: None) -> None:
-        """Also raises EngineRefused with the registry's error. `progressed` is called in another thread."""
+        """Pulls the image.
+
+        Also raises EngineRefused with the registry's error. `progressed` is called in another thread.
+        """
         config = credentials.decode_stored(auth)
         if auth and not config:
             _log.warning("registry credentials of a service are malformed and not used")
@@ -205,7 +208,10 @@ class Engine:
     async def logs(
         self, container: str, options: pb.LogOptions, *, tty: bool
     ) -> AsyncGenerator[LogRecord, None]:
-        """Lines with the engine's times. The log also ends, without an error, when the connection breaks."""
+        """Yields the container's log lines, with the engine's timestamps.
+
+        The log also ends, without an error, when the connection breaks.
+        """
 
         async def read(requested: pb.LogOptions) -> AsyncGenerator[LogRecord, None]:
             async with self._stream(f"/containers/{container}/logs", _log_parameters(requested)) as response:

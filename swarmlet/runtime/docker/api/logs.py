@@ -32,10 +32,10 @@ _TIME = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d) ")
 
 
 async def framed_records(raw: aiohttp.StreamReader, *, with_details: bool) -> AsyncIterator[LogRecord]:
-    """For a container without a terminal; reads `raw` to its end.
+    """Yields the log records of a container without a terminal; reads `raw` to its end.
 
-    A frame has a byte for the stream, three of padding, four for the length, and one message.
-    Raises EngineRefused with the engine's message, sent in a third stream, when it cannot continue.
+    A frame has a byte for the stream, three of padding, four for the length, and one message. Raises
+    EngineRefused with the engine's message, sent in a third stream, when it cannot continue.
     """
     lines: dict[int, _Line] = {}
     while True:
@@ -59,7 +59,7 @@ async def framed_records(raw: aiohttp.StreamReader, *, with_details: bool) -> As
 
 
 async def terminal_records(raw: aiohttp.StreamReader, *, with_details: bool) -> AsyncIterator[LogRecord]:
-    """For a container with a terminal: no frames; each part of a line begins with its time."""
+    """Yields the log records of a container with a terminal: no frames; each part of a line has its time."""
     async for text in _terminal_lines(raw, with_details):
         line = _Line.begun(text, with_details)
         if line is not None:
@@ -75,7 +75,10 @@ class _Line:
 
     @classmethod
     def begun(cls, message: bytes, with_details: bool) -> _Line | None:
-        """Time, details if they were asked for (`a=b,c=d`, escaped as in a URL, or nothing), and text."""
+        """Parses the start of a line: time, details if requested, and text.
+
+        Details are `a=b,c=d`, escaped as in a URL, or nothing.
+        """
         time, _, data = message.partition(b" ")
         details: dict[str, str] = {}
         if with_details:
@@ -95,7 +98,7 @@ class _Line:
 
 
 async def _terminal_lines(raw: aiohttp.StreamReader, with_details: bool) -> AsyncIterator[bytes]:
-    """Lines without their newline; one that is too long is cut between two of the engine's parts."""
+    """Yields lines without their newline; one that is too long is cut between two of the engine's parts."""
     unfinished = bytearray()
     async for chunk in raw.iter_any():
         start = 0
