@@ -64,8 +64,15 @@
     patterns: "swarmlet*.1"
   register: swarmlet_pages
 
+# In one command: a loop over more than a hundred would take minutes.
+- name: Remove them
+  ansible.builtin.command:
+    argv: "{{ ['rm', '-f', '--'] + swarmlet_pages.files | map(attribute='path') | list }}"
+  changed_when: true
+  when: swarmlet_pages.files != []
+
 - name: Remove its files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: "{{ swarmlet_files + swarmlet_pages.files | map(attribute='path') | list }}"
+  loop: "{{ swarmlet_files }}"
