@@ -98,6 +98,7 @@ def test_commands_for_a_hosts_own_files_run_on_the_host_that_is_named(client):
 def test_rm_with_uninstall_undoes_add(client):
     output = client.swarmlet("node rm --uninstall node2")
 
-    assert "kept /var/lib/swarmlet" in output and host(client, 2) not in client.swarmlet("context ls")
+    assert "kept /var/lib/swarmlet" in output
+    assert f"prod ssh://{host(client, 1)}\n" in client.swarmlet("context ls --format '{{.Name}} {{.Hosts}}'")
     assert client.sh("node2", "find /opt /usr/local/bin /etc/systemd -maxdepth 2 -name 'swarmlet*'") == ""
     assert client.swarmlet("node ls --format '{{.Hostname}} {{.ManagerStatus}}'") == "node1 Leader\n"
