@@ -58,7 +58,7 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
 
 
 def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """A service comes after those whose images are among its contexts."""
+    """Sorts the services so that each comes after those whose images are among its build contexts."""
     needs = {
         key: [each for each in _service_contexts(build).values() if each in builds]
         for key, build in builds.items()
@@ -100,12 +100,12 @@ def _platforms_of(key: str, build: Mapping[str, Any], of_nodes: Sequence[str]) -
 
 
 def _without_variant(platform: str) -> str:
-    """ "linux/arm" for "linux/arm/v7"."""
+    """Strips a platform's variant: "linux/arm/v7" becomes "linux/arm"."""
     return "/".join(platform.split("/")[:2])
 
 
 def _build(key: str, build: Mapping[str, Any], image: str, platform: str, *, quiet: bool) -> None:
-    """Its output goes to standard error; with `quiet` only if it fails."""
+    """Builds one image. The output goes to standard error; with `quiet` only if it fails."""
     if not quiet:
         click.echo(f"Building {key} for {platform}", err=True)
     # Another builder than the engine's own keeps its result to itself.

@@ -116,7 +116,7 @@ class Address(NamedTuple):
             return "", 0.0
 
     def _age_of(self, suffix: str) -> float | None:
-        """In seconds, of a file beside the socket; None if there is none."""
+        """Returns the age in seconds of a file beside the socket; None if there is none."""
         try:
             return time.time() - os.stat(self.path + suffix).st_mtime  # noqa: PTH116
         except OSError:
@@ -165,7 +165,7 @@ class Client:
 
     @property
     def managers(self) -> Managers | None:
-        """What connects through ssh; None for a local socket."""
+        """The ssh connector to the managers; None for a local socket."""
         return None if isinstance(self._address, Address) else self._address
 
     def get(self, kind: type[Object], reference: str | None = None) -> Object:
@@ -233,7 +233,10 @@ class Client:
         return self._repeat(method, request, is_write=True)
 
     def once(self, method: Callable[..., Response], request: Request, least_seconds: float = 0) -> Response:
-        """For changes that must not be repeated; they have at least `least_seconds`. Raises CliError."""
+        """Makes a call that must not be retried, with a timeout of at least `least_seconds`.
+
+        Raises CliError.
+        """
         self._refuse_stale_change()
         try:
             return method(request, timeout=max(least_seconds, self.timeout_seconds))
@@ -258,7 +261,7 @@ class Client:
         return Stream(self, self._on_terms(method), send_request, may_repeat)
 
     def need_leader(self) -> None:
-        """For requests to nodes, which only the leader can pass on. Raises CliError if `--stale` is given."""
+        """Raises CliError if `--stale` is given. For requests to nodes, which only the leader can pass on."""
         if self._is_stale:
             raise CliError("--stale shows what this manager knows; only the leader can ask the nodes")
 

@@ -73,7 +73,10 @@ def current_hosts_of(name: str) -> list[str]:
 
 
 def learned(name: str) -> Learned:
-    """Empty also if the user has replaced all of the context's hosts since. Raises ValueError."""
+    """Returns what was learned of the context's managers.
+
+    Empty also if the user has replaced all of the context's hosts since. Raises ValueError.
+    """
     given = hosts_of(name)
     header, *lines = [line.split() for line in _lines(f"learned/{name}")] or [[""]]
     if name == DEFAULT or set(given).isdisjoint(header[1:]):
@@ -85,7 +88,7 @@ def learned(name: str) -> Learned:
 
 
 def save_learned(name: str, known: Learned) -> None:
-    """Raises ValueError or OSError."""
+    """Stores what was learned of the context's managers. Raises ValueError or OSError."""
     entries = {**known.managers, **dict.fromkeys(known.removed, _REMOVED)}
     _write(
         f"learned/{name}", [" ".join([known.cluster_id, *hosts_of(name)]), *map(" ".join, entries.items())]
@@ -93,7 +96,7 @@ def save_learned(name: str, known: Learned) -> None:
 
 
 def forget_learned(name: str) -> None:
-    """For a context whose host may now belong to another swarm. Raises OSError."""
+    """Deletes what was learned. For a context whose host may now belong to another swarm. Raises OSError."""
     if os.access(path := f"{config_dir()}/learned/{name}", os.F_OK):
         os.unlink(path)  # noqa: PTH108
 
@@ -107,18 +110,18 @@ def names() -> list[str]:
 
 
 def save(name: str, hosts: Sequence[str]) -> None:
-    """Raises ValueError or OSError."""
+    """Stores a context. Raises ValueError or OSError."""
     check_name(name)
     _write(f"contexts/{name}", hosts)
 
 
 def select(name: str) -> None:
-    """Raises OSError."""
+    """Makes the context the current one. Raises OSError."""
     _write(CURRENT_FILE, [name])
 
 
 def remove(name: str) -> None:
-    """Raises ValueError or OSError."""
+    """Removes a context. Raises ValueError or OSError."""
     if selected() == name:
         select(DEFAULT)
     forget_learned(name)

@@ -81,7 +81,7 @@ def _run(options: GlobalOptions, words: Sequence[str]) -> pb.CommandPrinted:
 
 
 def _complete(options: GlobalOptions, request: pb.CompleteLineRequest) -> pb.CommandPrinted:
-    """Like click, which reads the same line and position from the environment that the shell sets."""
+    """Completes a command line like click, which gets the same line and position from the environment."""
     words = split_arg_string(request.line)
     given, word = words[1 : int(request.position)], words[int(request.position) :][:1]
     if given and (given[0].startswith("-") or given[0] in _OF_THE_PROGRAM):

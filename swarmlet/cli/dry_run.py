@@ -25,7 +25,7 @@ dry_run_flags = together(
 
 
 def check_dry_run_flags(given: Mapping[str, Any]) -> None:
-    """Raises CliError: who gives these flags does not expect a change."""
+    """Raises CliError for dry-run flags without --dry-run: whoever gives them expects no change."""
     for flag, key in (("--exit-code", "exit_code"), ("--format", "template")):
         if given[key] not in (None, False) and not given["dry_run"]:
             raise CliError(f"{flag} can only be used with --dry-run")

@@ -60,7 +60,7 @@ def run_docker(arguments: Sequence[str], **options: Any) -> subprocess.Completed
 
 @contextmanager
 def saved_image(image: str) -> Iterator[SavedImage]:
-    """Raises CliError."""
+    """Yields the image as `docker save` wrote it to a temporary file. Raises CliError."""
     try:
         reference = ImageReference.parse(image)
     except ValueError:
@@ -90,7 +90,7 @@ def usable_variants(image: str, saved: SavedImage, platforms: Sequence[str]) -> 
 
 
 def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
-    """Names the variants after the local image, without its registry and tag."""
+    """Returns the spec of a pushed image, named after the local one without its registry and tag."""
     repository = ImageReference.parse(image).path.removeprefix("library/")
     if len(repository) > _REPOSITORY_LENGTH_MAX:
         raise CliError(f"the name of image {image} is longer than {_REPOSITORY_LENGTH_MAX} characters")

@@ -109,7 +109,10 @@ def lost_images(listed: Iterable[pb.ListedImage]) -> list[str]:
 
 
 def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: bool) -> None:
-    """Without `send_request`, and if no node runs containers, no registry is asked and nothing is pinned."""
+    """Resolves the images to digests and platforms.
+
+    Without `send_request`, and if no node runs containers, no registry is asked and nothing is pinned.
+    """
     _resolve_pushed(client, [each for each in lookups if is_pushed(each.image)])
     lookups = [each for each in lookups if not is_pushed(each.image)]
     if not send_request or not _is_for_containers(client):
@@ -124,7 +127,10 @@ def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: b
 
 
 def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:
-    """Takes their platforms from the swarm. Raises CliError for an image that it does not know."""
+    """Resolves pushed images, with their platforms, in the swarm.
+
+    Raises CliError for an image that it does not know.
+    """
     if not lookups:
         return
     specs = {each.image.spec.name: each.image.spec for each in list_images(client)}

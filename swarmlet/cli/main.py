@@ -54,7 +54,10 @@ def _open_closed_streams() -> None:
 
 
 def _escape_what_cannot_be_printed() -> None:
-    """As Python does for stderr: in a locale without UTF-8, a single character would end the command."""
+    """Makes output tolerate characters that its encoding lacks.
+
+    As Python does for stderr: in a locale without UTF-8, a single character would end the command.
+    """
     for stream in (sys.stdout, sys.stderr):
         # As click does: ASCII is what a missing locale gives, not what the terminal shows.
         if isinstance(stream, io.TextIOWrapper) and stream.encoding in ("ascii", "ANSI_X3.4-1968"):

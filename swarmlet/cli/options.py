@@ -27,12 +27,12 @@ class GlobalOptions(NamedTuple):
     context: str = ""
 
     def choose(self) -> tuple[str, str]:
-        """See `contexts.choose`. Raises CliError."""
+        """Returns the hosts and the context's name; see `contexts.choose`. Raises CliError."""
         with user_errors():
             return contexts.choose(self.host, self.context, os.environ)
 
     def connect(self) -> Client:
-        """Raises CannotConnect when no daemon listens or is starting."""
+        """Connects to the daemon. Raises CannotConnect when no daemon listens or is starting."""
         from swarmlet.cli.client import Client
 
         hosts, name = self.choose()
@@ -49,7 +49,10 @@ class GlobalOptions(NamedTuple):
             raise CannotConnect("\n".join(filter(None, [str(error), _context_advice(name)]))) from None
 
     def of_one_node(self) -> GlobalOptions:
-        """For commands that change the node that they reach. Raises CliError if that is left to chance."""
+        """Returns options that reach one fixed node, for commands that change it.
+
+        Raises CliError if that is left to chance.
+        """
         hosts, name = self.choose()
         if hosts.startswith("ssh://") and "," in hosts:
             raise CliError(

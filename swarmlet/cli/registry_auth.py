@@ -8,7 +8,7 @@ from swarmlet.registry.logins import login_for
 
 
 def registry_auth(image: str) -> bytes:
-    """As `login_for`, but raises CliError."""
+    """Returns the image's registry credentials like `login_for`, but raises CliError."""
     try:
         return login_for(image)
     except FailedPrecondition as error:

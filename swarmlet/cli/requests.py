@@ -40,7 +40,7 @@ def kind_of(thing: Message | type[Message]) -> str:
 
 
 def filters_of(texts: Iterable[str]) -> list[pb.Filter]:
-    """`--filter KEY=VALUE`, values of one key together. Raises CliError for another form."""
+    """Parses `--filter KEY=VALUE`, grouping values by key. Raises CliError for another form."""
     values: dict[str, list[str]] = {}
     for text in texts:
         key, equals, value = text.partition("=")
@@ -51,7 +51,7 @@ def filters_of(texts: Iterable[str]) -> list[pb.Filter]:
 
 
 def stack_filter(stack: str) -> pb.Filter:
-    """For all objects of a stack, which carry its name in a label."""
+    """Returns a filter for all objects of a stack, which carry its name in a label."""
     return pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])
 
 
@@ -102,7 +102,10 @@ def resolve_files(
 
 
 def _ids(client: Client, kind: type[pb.Secret | pb.Config], names: Sequence[str]) -> dict[str, str]:
-    """By name. One request, because each has the leader look at all. Raises CliError for an unknown name."""
+    """Returns ids by name.
+
+    Uses one request, because each makes the leader scan all objects. Raises CliError for an unknown name.
+    """
     listed = client.find(kind) if names else ()
     ids = {each.spec.name: each.id for each in listed}
     for name in names:
@@ -129,7 +132,7 @@ _NAMES: Mapping[str, Callable[[Client], Iterable[str]]] = {
 
 
 def _constraints(node: pb.Node) -> Iterator[str]:
-    """Both roles, and constraints that this node satisfies."""
+    """Yields constraints to suggest: both roles, and those that this node satisfies."""
     yield from ("node.role==manager", "node.role==worker")
     yield f"node.hostname=={node.description.hostname}"
     yield f"node.platform.arch=={node.description.platform.architecture}"
@@ -150,7 +153,10 @@ def _names(options: GlobalOptions, kind: str) -> list[str]:
 
 
 def complete(kind: str, ctx: click.Context, text: str) -> list[str]:
-    """Names for the shell. Raises CliError in the daemon: the program then completes the line itself."""
+    """Returns names for shell completion.
+
+    Raises CliError in the daemon: the program then completes the line itself.
+    """
     root = ctx.find_root()
     if root.obj is not None:
         found = _names(root.obj, kind)

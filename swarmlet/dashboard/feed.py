@@ -73,7 +73,7 @@ class Feed(SharedPoller):
 
     @property
     def problems(self) -> list[Problem] | None:
-        """The current problems, while the feed is in use; None until the cluster has been read."""
+        """The current problems, inside a `wanted` block; None until the cluster has been read."""
         return self._view_model.problems if self._era else None
 
     async def frames(self, seen: str = "") -> AsyncGenerator[Frame, None]:

@@ -64,7 +64,10 @@ class Attachments:
         self._writing = asyncio.Lock()
 
     def load(self) -> None:
-        """Blocking. If the file cannot be read, logs this and starts without any records."""
+        """Loads the records.
+
+        Blocking. If the file cannot be read, logs this and starts without any records.
+        """
         try:
             raw: Any = json.loads(self._path.read_text())
             networks = {str(key): str(value) for key, value in raw["networks"].items()}
@@ -137,7 +140,7 @@ class Attachments:
         await self._save()
 
     async def _save(self) -> None:
-        """Raises OSError."""
+        """Writes the records to their file. Raises OSError."""
         async with self._writing:
             joined = [asdict(each) for each in self._joined.values()]
             # Apart from the records, because earlier versions cannot read one with an unknown key.

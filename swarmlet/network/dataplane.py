@@ -181,7 +181,7 @@ class KernelDataplane:
             self._background.begin(self._follow(self.data_path))
 
     async def apply(self, table: EndpointTable) -> None:
-        """As `ServiceProxy.apply`."""
+        """Applies the whole endpoint table; see `ServiceProxy.apply`."""
         self._reconciler.table = table
         await asyncio.gather(
             self._keep_addresses(self._addresses.update(table.networks)),
@@ -221,7 +221,7 @@ class KernelDataplane:
         return {(each.network_id, each.address.partition("/")[0]) for each in tasks}
 
     def key_use(self) -> tuple[int, int]:
-        """As `Overlays.key_use`."""
+        """Returns what the leader needs to know of this node's keys; see `Overlays.key_use`."""
         return self._overlays.key_use()
 
     async def traffic(self) -> Mapping[tuple[str, str], Traffic]:
@@ -321,7 +321,7 @@ class KernelDataplane:
         await asyncio.gather(*(plugin.close() for plugin in self._plugins))
 
     async def _keep_addresses(self, change: Awaitable[None]) -> None:
-        """A full disk must not keep the kernel from following the table."""
+        """Awaits the change, logging an OSError: a full disk must not stop updates of the kernel."""
         try:
             await change
         except OSError as error:

@@ -20,7 +20,10 @@ log = structlog.get_logger(__name__)
 
 
 async def remove_former_nodes(node_id: str) -> None:
-    """Only for the daemon that serves the engine's plugin, before its first sync. Logs failures."""
+    """Removes the networks of earlier nodes on this host.
+
+    Only for the daemon that serves the engine's plugin, before its first sync. Logs failures.
+    """
     for owner in await asyncio.to_thread(owners_here):
         if owner != node_id:
             try:

@@ -48,7 +48,7 @@ class Reachability:
         """The newest table, with the tasks of unreachable nodes marked."""
 
     def update(self, table: EndpointTable) -> EndpointTable:
-        """Takes a table from the leader, and returns it as it is to be applied."""
+        """Records the leader's table, and returns it with the tasks of unreachable nodes marked."""
         self._received, self._peers = table, None
         self.table = self._mark(table) if self.unreachable else table
         return self.table

@@ -38,11 +38,11 @@ async def plug_in_again(
     *,
     host: Path = _OWN_NAMESPACE,
 ) -> int:
-    """`lost`: as `Repairs.lost`. `host`: the namespace where `attach` leaves interfaces. Returns how many
-    were restored.
+    """Restores the interfaces that containers have lost.
 
-    Leaves out containers that the engine has not plugged in yet, or not any more. Raises SwarmletError or
-    OSError for the first that is refused.
+    `lost`: as `Repairs.lost`. `host`: the namespace where `attach` leaves interfaces. Returns how many were
+    restored. Leaves out containers that the engine has not plugged in yet, or not any more. Raises
+    SwarmletError or OSError for the first that is refused.
     """
     by_place = {(each.network_id, mac_of(each.ip)): each for each in joined if each.sandbox}
     restored = 0
@@ -63,7 +63,7 @@ async def plug_in_again(
 
 
 def _plug_in(host: Path, sandbox: Path, interface: str, addresses: Sequence[Interface]) -> None:
-    """Blocking."""
+    """Moves the interface into the container's namespace, and configures it. Blocking."""
     with closing(Namespace(sandbox)) as inside, closing(Namespace(host)) as outside, sandbox.open() as file:
         name = inside.call(_free_name)
         outside.call(lambda: _move(interface, file.fileno(), name))

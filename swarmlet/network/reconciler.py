@@ -76,7 +76,7 @@ class Reconciler:
 
     @property
     def address(self) -> IPv4Address:
-        """The node's own for VXLAN packets."""
+        """The node's own address for VXLAN packets."""
         return self._address if self._data_path is None else self._data_path.address or NO_ADDRESS
 
     async def remember(self, table: EndpointTable) -> None:
@@ -191,7 +191,7 @@ class Reconciler:
             await self._follow_mtu(specs)
 
     async def _follow_mtu(self, specs: Sequence[OverlaySpec]) -> None:
-        """Containers may be older than the data path, or than its present MTU."""
+        """Updates the containers' MTUs: they may be older than the data path, or than its present MTU."""
         mtus = {spec.network_id: await self._overlays.mtu(spec) for spec in specs}
         ends = [(Path(e.sandbox), e.network_id, e.ip) for e in self._attachments.all() if e.sandbox]
         if self.table is not None and (place := own_attachment(self.table, self._node_id)) is not None:

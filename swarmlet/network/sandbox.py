@@ -99,13 +99,13 @@ class Sandbox:
         self._beginnings = 0
 
     def admit(self, network_id: str, address: IPv4Address, address6: IPv6Address | None) -> None:
-        """The container is now on the network too; the next sync takes it into account."""
+        """Records that the container has joined the network; the next sync takes it into account."""
         self.callers[network_id] = address
         if address6 is not None:
             self.callers6[network_id] = address6
 
     def forget_network(self, network_id: str) -> None:
-        """The container has left the network."""
+        """Records that the container has left the network."""
         self.callers.pop(network_id, None)
         self.callers6.pop(network_id, None)
 
@@ -162,7 +162,7 @@ class Sandbox:
         return await namespace.run(lambda: self._sync(balancer, desired(), verify=verify))
 
     async def begin(self, desired: Callable[[], SandboxSpec]) -> None:
-        """The first sync. Tries repeatedly, since the balancer may need an interface that is not up yet."""
+        """Runs the first sync. Retries, since the balancer may need an interface that is not up yet."""
         self._beginnings += 1
         try:
             for attempt in range(_BALANCER_TRIES):

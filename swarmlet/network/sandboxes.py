@@ -97,7 +97,7 @@ class Sandboxes:
             self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
 
     async def exit(self, joined: Endpoint) -> None:
-        """The container is not on that network any more."""
+        """Takes a container off a network, and releases its sandbox if that was the last."""
         self._joined.pop((joined.sandbox, joined.network_id), None)
         sandbox = self._by_path.get(joined.sandbox)
         if sandbox is None:
@@ -156,7 +156,7 @@ class Sandboxes:
         return {} if self.intended is None else await self._traffic.traffic(self.opened(), self.intended)
 
     async def close(self) -> None:
-        """What is in the containers' kernel tables stays, for a successor to take over."""
+        """Closes all sandboxes. What is in their kernel tables stays, for a successor to take over."""
         await self._background.cancel()
         await asyncio.gather(*(sandbox.close() for sandbox in self._by_path.values()))
 

@@ -83,7 +83,7 @@ class ServiceProxy(Protocol):
         """
 
     async def withdraw(self, task_id: str) -> None:
-        """Call when the task has ended."""
+        """Undoes `expose`. Call it when the task has ended."""
 
     def errors(self) -> Sequence[str]:
         """What does not work at the moment, as messages for users."""

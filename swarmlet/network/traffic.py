@@ -21,7 +21,7 @@ class Traffic(NamedTuple):
     sent_bytes: int = 0
 
     def since(self, before: Traffic) -> Traffic:
-        """What came after `before`. The kernel starts again at 0 when something is written anew."""
+        """Returns the traffic since `before`. The kernel starts again at 0 when something is written anew."""
         return Traffic(*(now - was if now >= was else now for now, was in zip(self, before, strict=True)))
 
     def plus(self, more: Traffic) -> Traffic:

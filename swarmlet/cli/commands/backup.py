@@ -194,7 +194,7 @@ def backup_flags(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def set_backup_config(spec: pb.ClusterSpec, given: Mapping[str, Any]) -> None:
-    """Raises CliError."""
+    """Applies the --backup-* flags to the spec. Raises CliError."""
     if given["backup_to"] == "":
         # Most likely a variable that is not set.
         raise CliError('--backup-to needs a URL, or "off"')

@@ -209,7 +209,7 @@ def _set_role(
     *,
     force: bool = False,
 ) -> None:
-    """`done` is printed for each node that had another role."""
+    """Gives the nodes a role. `done` is printed for each node that had another role."""
     from swarmlet.api.enum_names import word_of
 
     client = options.connect()

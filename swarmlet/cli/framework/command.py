@@ -121,7 +121,7 @@ class BoolFlag(click.Option):
 
 
 def _names(option: click.Parameter) -> str:
-    """As Docker lists them: `-t, --tty`."""
+    """Returns the option's names as Docker lists them: `-t, --tty`."""
     return ", ".join(sorted(option.opts, key=len))
 
 
@@ -166,7 +166,7 @@ class Command(click.Command):
         return rest
 
     def _checked(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """`args` with `--flag=false` rewritten for click; raises UsageError for a wrong flag."""
+        """Returns `args` with `--flag=false` rewritten for click; raises UsageError for a wrong flag."""
         options: dict[str, click.Option] = {}
         for param in self.get_params(ctx):
             if isinstance(param, click.Option):
@@ -221,7 +221,7 @@ def _arity(usage: str) -> tuple[int, int | None]:
 
 
 def _as_documented(offered: list[CompletionItem]) -> list[CompletionItem]:
-    """Without the names under which click knows `--flag=false`."""
+    """Returns the completions without the names under which click knows `--flag=false`."""
     return [item for item in offered if not str(item.value).startswith(FALSE_PREFIX)]
 
 
@@ -308,7 +308,7 @@ class Group(click.Group):
         return _as_documented([*shown, *click.Command.shell_complete(self, ctx, incomplete)])
 
     def _shown(self) -> Iterator[tuple[str, str]]:
-        """Names and short help texts."""
+        """Yields the names and short help texts of the visible commands."""
         for name in self.list_commands(None):
             if name in self._lazy:
                 yield name, self._lazy[name].help
@@ -455,7 +455,7 @@ class Root(Group):
 
 
 def _drop_output() -> None:
-    """So that the interpreter does not fail again when it flushes the output at its end."""
+    """Redirects stdout to /dev/null, so that the interpreter does not fail again when it flushes at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

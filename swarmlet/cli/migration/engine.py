@@ -92,7 +92,10 @@ class Engine:
         self.shell(shlex.join(["rm", "-f", *paths]))
 
     def _run(self, command: str, stdin: bytes, *, closes_input: bool) -> bytes:
-        """The engine cancels a request when its input ends, so that stays open unless `closes_input`."""
+        """Runs a command as root on the host, and returns its output.
+
+        The engine cancels a request when its input ends, so that stays open unless `closes_input`.
+        """
         session.share(self.host.destination)
         # A new shared connection would keep the pipes open.
         words = self.host.destination.command("-oControlMaster=no", run=self.host.as_root(command))

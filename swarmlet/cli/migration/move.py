@@ -82,7 +82,10 @@ class Move:
     def init_swarm(
         self, options: GlobalOptions, request: pb.SwarmInitRequest, name: str
     ) -> tuple[Client, str]:
-        """As `enroll.init_swarm`. It imports a Docker swarm of one host too, as nothing is left of that."""
+        """Takes the host out of Docker's swarm, then does `enroll.init_swarm`.
+
+        It imports a Docker swarm of one host too, as nothing is left of that.
+        """
         record = self._leave(None)
         if record is not None:
             _take_addresses(request, record.network)
@@ -106,7 +109,10 @@ class Move:
         return client, name
 
     def add_node(self, options: GlobalOptions, request: pb.SwarmJoinRequest, role: str) -> Client:
-        """As `enroll.add_nodes`. Without a `role`, a manager of Docker's becomes a manager."""
+        """Takes the host out of Docker's swarm, then does `enroll.add_nodes`.
+
+        Without a `role`, a manager of Docker's becomes a manager.
+        """
         record = self._leave(options.connect())
         if record is not None:
             _take_addresses(request, record.network)
@@ -330,6 +336,6 @@ def _check_imported(
 
 
 def _take_addresses(request: pb.SwarmInitRequest | pb.SwarmJoinRequest, network: Json) -> None:
-    """Firewalls already allow the addresses that Docker used."""
+    """Defaults the request's addresses to those that Docker used, which firewalls already allow."""
     request.advertise_addr = request.advertise_addr or network["AdvertiseAddr"]
     request.data_path_addr = request.data_path_addr or network["DataPathAddr"]

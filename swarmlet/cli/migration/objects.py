@@ -96,7 +96,10 @@ def refusals(specs: Specs) -> Iterator[str]:
 
 
 def is_made_by_users(network: Mapping[str, Any]) -> bool:
-    """False for `host` and `bridge` too, which are in the input only because services refer to their ids."""
+    """Whether a user created this swarm network.
+
+    False for `host` and `bridge` too, which are in the input only because services refer to their ids.
+    """
     predefined = PREDEFINED_LABEL in (network["Labels"] or {})
     return network["Scope"] == "swarm" and not network["Ingress"] and not predefined
 

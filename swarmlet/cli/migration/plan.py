@@ -43,7 +43,10 @@ class Plan:
 
 
 def make_plan(swarm: DockerSwarm) -> Plan:
-    """Raises CliError and InvalidArgument for objects that cannot be read."""
+    """Plans the import of a Docker swarm.
+
+    Raises CliError and InvalidArgument for objects that cannot be read.
+    """
     plan = Plan()
     specs = plan.specs
     specs.networks = [objects.network_spec(each) for each in swarm.networks if objects.is_made_by_users(each)]

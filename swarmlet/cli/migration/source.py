@@ -60,7 +60,7 @@ class DockerSwarm:
 
 
 def read_swarm(manager: Engine) -> DockerSwarm:
-    """Changes nothing. Raises CliError."""
+    """Reads the objects of a Docker swarm, and changes nothing. Raises CliError."""
     if not is_manager(manager):
         raise CliError(f"{manager.host} is not a manager of a Docker swarm")
     services = [each for each in manager.get("/services") if each["Spec"]["Name"] != READER]

@@ -32,7 +32,10 @@ class Template:
             raise CliError(f"template parsing error: {error}") from None
 
     def render(self, value: Any, functions: Functions | None = None) -> str:
-        """Raises CliError for a field that `value` does not have; `functions` replace Docker's."""
+        """Renders the template.
+
+        Raises CliError for a field that `value` does not have; `functions` replace Docker's.
+        """
         try:
             return self._parsed.render(value, functions)
         except gotemplate.TemplateError as error:
@@ -91,7 +94,7 @@ class Row(Fields):
 
 
 def label_fields(labels: Mapping[str, str]) -> dict[str, Any]:
-    """`{{.Labels}}`, and `{{.Label "name"}}` for one of them."""
+    """Returns the template fields `{{.Labels}}`, and `{{.Label "name"}}` for a single label."""
     shown = ",".join(f"{key}={labels[key]}" for key in sorted(labels))
     return {"Labels": shown, "Label": Method(lambda name: labels.get(name, ""))}
 
@@ -101,7 +104,7 @@ def column_titles(headers: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _label_title(name: str) -> str:
-    """As Docker titles the column of "com.example.my-label"."""
+    """Returns Docker's column title for a label: "my label" for "com.example.my-label"."""
     return name.rpartition(".")[2].replace("-", " ").replace("_", " ")
 
 

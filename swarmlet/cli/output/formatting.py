@@ -86,7 +86,7 @@ def echo_rendered(text: str, template: str) -> None:
 
 
 def _align(lines: Sequence[str]) -> list[str]:
-    """Columns of tab-separated cells, padded as Go's tabwriter does; the last cell of a line is not."""
+    """Pads tab-separated cells into columns as Go's tabwriter does, except the last cell of a line."""
     split = [part.split("\t") for line in lines for part in line.split("\n")]
     widths: dict[int, int] = {}
     for cells in split:
@@ -107,5 +107,5 @@ def _width(text: str) -> int:
 
 
 def pretty_word(word: str) -> str:
-    """ "rollback_paused" stays one word; only the first letter turns upper case."""
+    """Capitalizes only the first letter; "rollback_paused" stays one word."""
     return word[:1].upper() + word[1:].lower()

@@ -93,7 +93,7 @@ def pretty_service(service: pb.Service) -> str:
 
 
 def _joined(lines: Iterable[str]) -> str:
-    """A line end in a value must not pass for the next field."""
+    """Joins the lines, escaping newlines within them so that a value cannot pass for the next field."""
     return "\n".join(line.replace("\n", "\\n") for line in lines)
 
 
@@ -224,7 +224,7 @@ def _placement(placement: pb.Placement) -> Iterator[str]:
 
 
 def _restart(policy: pb.RestartPolicy) -> Iterator[str]:
-    """Docker does not show the policy; here, a delay that grows is shown."""
+    """Yields the restart policy if its delay grows. Docker does not show the policy at all."""
     if policy.max_delay_ns:
         yield "RestartPolicy:"
         if policy.HasField("delay_ns"):

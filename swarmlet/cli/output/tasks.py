@@ -125,7 +125,7 @@ def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[
 
 
 def _why_it_waits(task: pb.Task, now: datetime) -> str:
-    """For a restart whose delay grows from one to the next; empty if the delay is always the same."""
+    """Describes the wait for a restart whose delay grows; empty if the delay is always the same."""
     if task.desired_state != pb.TASK_STATE_READY or not task.restarts:
         return ""
     seconds = ceil((task.start_after.ToDatetime(tzinfo=UTC) - now).total_seconds())
@@ -142,7 +142,7 @@ def host_port(port: pb.PortConfig) -> str:
 
 
 def ingress_ports(ports: Sequence[pb.PortConfig]) -> str:
-    """`*:8080->80/tcp`, neighbours joined to ranges as Docker does."""
+    """Formats ingress ports as `*:8080->80/tcp`, with neighbours joined to ranges as Docker does."""
     ranges: list[_Range] = []
     ingress = [port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS]
     for port in sorted(ingress, key=lambda p: (protocol_word(p), p.host_ip, p.published_port)):

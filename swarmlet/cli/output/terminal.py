@@ -27,7 +27,7 @@ def escaped(text: str, *, keeps_colours: bool = False) -> str:
 
 
 def one_line(text: str) -> str:
-    """For a value that must not pass for further lines or columns."""
+    """Escapes control characters, so that a value cannot pass for further lines or columns."""
     return text if text.isprintable() else re.sub(_IN_LINE, _escape, text)
 
 
@@ -64,5 +64,5 @@ def escaping_output() -> Iterator[None]:
 
 
 def unescaped_stdout() -> TextIO:
-    """For the program's own escape sequences."""
+    """Returns stdout without escaping, for the program's own escape sequences."""
     return cast(TextIO, getattr(sys.stdout, "unescaped", sys.stdout))

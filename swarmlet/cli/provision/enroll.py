@@ -177,7 +177,7 @@ def add_nodes(
 
 
 def why_not_ready(node: pb.Node) -> str:
-    """Empty if it is Ready and not restarting, and as a manager also Reachable."""
+    """Returns why the node is not ready; empty if it is Ready, not restarting, and as a manager Reachable."""
     from swarmlet.api.departure import describe_departure
 
     name = node.description.hostname or node.id

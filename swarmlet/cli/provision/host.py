@@ -70,12 +70,12 @@ class Host:
 
     @property
     def hostname(self) -> str:
-        """Known after `check`."""
+        """The host's name. Known after `check`."""
         return self._facts.get("hostname", "")
 
     @property
     def addresses(self) -> set[str]:
-        """Its own, without loopback. Known after `check`."""
+        """The host's addresses, without loopback. Known after `check`."""
         return {self.login.address, *self._facts.get("addresses", "").split()} - {"", "127.0.0.1", "::1"}
 
     def say(self, text: str) -> None:
@@ -94,7 +94,7 @@ class Host:
 
     @functools.cached_property
     def login(self) -> Login:
-        """Raises CliError."""
+        """Who ssh logs in as. Raises CliError."""
         done = session.run(self.destination, _LOGIN)
         words = done.output.rpartition("\n")[2].split()
         if done.status != 0 or len(words) < 2 or not words[0].isdecimal():
@@ -124,7 +124,7 @@ class Host:
                 self.membership = node
 
     def check_new(self) -> None:
-        """For a host that is to become a node. Raises StepFailed."""
+        """Raises StepFailed unless the host meets the requirements for a new node."""
         self.check_python()
         with self.step("check the host"):
             kernel = self._facts["kernel"]
@@ -157,7 +157,7 @@ class Host:
                 raise CliError("it has no Python 3.11 or newer with venv: install one")
 
     def install(self, *, kernel_settings: bool) -> None:
-        """Everything up to a running daemon that the user may use. Raises StepFailed."""
+        """Installs everything up to a running daemon that the user may use. Raises StepFailed."""
         if not self._facts.get("engine"):
             self.say("installing the Docker Engine")
             with self.step("install the Docker Engine"):
@@ -300,7 +300,7 @@ class Host:
 
 
 def hosts_from(texts: Iterable[str]) -> list[Host]:
-    """Each only once. Raises CliError."""
+    """Parses hosts, dropping duplicates. Raises CliError."""
     destinations = {each.url: each for each in map(session.parse, texts)}
     for each in destinations.values():
         if each.socket:

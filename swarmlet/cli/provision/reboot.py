@@ -37,7 +37,10 @@ _RESUME_SECONDS = 24 * 3600
 def reboot_nodes(
     options: GlobalOptions, names: Sequence[str], *, force: bool, timeout_seconds: float
 ) -> None:
-    """`names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError."""
+    """Reboots nodes one at a time.
+
+    `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
+    """
     restart = RollingRestart(options, timeout_seconds)
     client = restart.client
     hosts = _find_hosts(restart, options, names)

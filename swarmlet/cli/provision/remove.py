@@ -169,7 +169,10 @@ def _other_managers(
 
 
 def _remind_of_dns(client: Client, nodes: Sequence[pb.Node]) -> None:
-    """At a terminal, it lets the user stop before a node that serves is changed. Raises CliError."""
+    """Warns that the nodes must be taken out of DNS.
+
+    At a terminal, it lets the user stop before a node that serves is changed. Raises CliError.
+    """
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes
     names = ", ".join(sorted({each.route.host for each in routes}))
     if not nodes or not (names or any(service.endpoint.ports for service in client.find(pb.Service))):
@@ -252,7 +255,7 @@ def _demote(client: Client, node: pb.Node, settings: Settings) -> None:
 
 
 def _uninstall(options: GlobalOptions, host: Host, *, force: bool) -> None:
-    """Raises StepFailed."""
+    """Makes the host leave the swarm, and uninstalls Swarmlet. Raises StepFailed."""
     if host.membership is not None:
         with host.step("leave the swarm"):
             daemon = enroll.connect(options, host)

@@ -75,7 +75,7 @@ def labels_of(former: Sequence[pb.Node]) -> dict[str, str]:
 
 
 def demote(client: Client, host: Host, node: pb.Node) -> None:
-    """Takes the vote of a former node. Raises CliError.
+    """Demotes a manager that is being replaced. Raises CliError.
 
     The managers that answer keep theirs, so they are a majority of the smaller group too.
     """

@@ -129,7 +129,7 @@ class RollingRestart:
         wait_until(attempt, self._timeout_seconds)
 
     def _why_not_restart(self, node: pb.Node) -> str:
-        """A manager restarts only while all others are there."""
+        """Returns why a manager may not restart now: all others must be ready. Empty if it may."""
         if not node.HasField("manager_status"):
             return ""
         managers = (each for each in self.client.find(pb.Node) if each.HasField("manager_status"))

@@ -30,7 +30,10 @@ class Settings(NamedTuple):
 
 
 def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settings) -> None:
-    """`names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError."""
+    """Upgrades nodes one at a time.
+
+    `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
+    """
     restart, new = RollingRestart(options, settings.timeout_seconds), version.current()
     client = restart.client
     hosts = HostFinder(client, options, "node upgrade").find(

@@ -61,7 +61,7 @@ class Attempt:
                 self._stream.shutdown(socket.SHUT_RDWR)
 
     def connect(self) -> Connection:
-        """Raises DialFailed."""
+        """Connects to the host's daemon through ssh. Raises DialFailed."""
         was_shared = session.is_shared(self.host)
         try:
             return self._start_relay()
@@ -118,7 +118,7 @@ def info_of(connection: Connection) -> control_pb2.SwarmInfoResponse:
 
 
 def _is_greeted(stream: socket.socket) -> bool:
-    """False if the session ends first. Raises TimeoutError."""
+    """Waits for the relay's greeting. Returns False if the session ends first. Raises TimeoutError."""
     deadline = time.monotonic() + _GREETING_TIMEOUT_SECONDS
     stream.settimeout(_GREETING_TIMEOUT_SECONDS)
     received = b""
@@ -133,6 +133,9 @@ def _is_greeted(stream: socket.socket) -> bool:
 
 
 def _sent_relay(host: Destination) -> str:
-    """For hosts whose version has no `system dial-stdio`. Encoded, so that every shell passes it on whole."""
+    """Returns a command that carries the relay's source.
+
+    For hosts whose version has no `system dial-stdio`. Encoded, so that every shell passes it on whole.
+    """
     source = base64.b64encode(Path(relay.__file__).read_bytes()).decode()
     return f"python3 -I -c 'import base64; exec(base64.b64decode(\"{source}\"))' {host.socket}"

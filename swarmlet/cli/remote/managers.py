@@ -81,7 +81,7 @@ class Managers:
                 time.sleep(_RESTART_PAUSE_SECONDS)
 
     def dial(self) -> Connection:
-        """Raises CallFailed, so that the call is repeated."""
+        """Returns a connection to a manager. Raises CallFailed, so that the call is repeated."""
         with self._lock:
             first, self._first, self._error = self._first, None, None
             if first is not None and first.is_open():
@@ -98,7 +98,7 @@ class Managers:
             raise self._error
 
     def failure(self) -> tuple[str, float]:
-        """The relay reports a failed daemon when it connects."""
+        """Returns no failure: the relay reports a failed daemon when it connects."""
         return "", 0.0
 
     def _known_hosts(self) -> list[Destination]:
@@ -184,7 +184,7 @@ class Managers:
             outcomes.put((attempt, outcome))
 
     def _reach(self, attempt: Attempt) -> _Reached:
-        """Raises CliError."""
+        """Connects to a host, and checks that it is in the context's swarm. Raises CliError."""
         host, connection = attempt.host, attempt.connect()
         if len(self._hosts) == 1 and not self._context:
             return _Reached(host, connection, control_pb2.SwarmInfoResponse())

@@ -57,7 +57,7 @@ def _upload(daemon: socket) -> None:
 
 
 def _default_socket() -> str:
-    """The one that SWARMLET_HOST names, else the service's, else that of a daemon without root."""
+    """Returns the socket that SWARMLET_HOST names, else the service's, else that of a daemon without root."""
     named = os.environ.get("SWARMLET_HOST", "")
     if named and not named.startswith("ssh:"):
         return named.removeprefix("unix://").removeprefix("unix:")

@@ -35,7 +35,7 @@ class Completed(NamedTuple):
 
 
 def parse(text: str) -> Destination:
-    """Raises CliError."""
+    """Parses an ssh destination. Raises CliError."""
     try:
         return Destination(text)
     except ValueError as error:
@@ -45,7 +45,7 @@ def parse(text: str) -> Destination:
 
 
 def is_shared(destination: Destination) -> bool:
-    """Raises SshFailed."""
+    """Whether a shared ssh connection to it exists. Raises SshFailed."""
     try:
         return destination.is_shared()
     except OSError as error:
@@ -88,7 +88,7 @@ class Login:
         self._process.terminate()
 
     def wait(self) -> None:
-        """Raises SshFailed."""
+        """Waits for the login to finish. Raises SshFailed."""
         with self._log:
             if not 0 <= self._process.wait() < FAILED:
                 lines = [line for line in text_of(self._log).splitlines() if not line.startswith("debug1: ")]
@@ -121,7 +121,7 @@ def run(destination: Destination, command: str, stdin: bytes = b"") -> Completed
 
 
 def explain(destination: Destination, errors: str) -> str:
-    """ssh's own words, and what to do."""
+    """Returns ssh's own error text, followed by advice."""
     user = f"{destination.user}@" if destination.user else ""
     port = f"-p {destination.port} " if destination.port else ""
     advice = next((advice for words, advice in _ADVICE.items() if words in errors), "")

@@ -67,7 +67,7 @@ class Destination:
 
     @property
     def dial_command(self) -> str:
-        """For the host's shell: connects standard input and output to the daemon."""
+        """The command for the host's shell that connects standard input and output to the daemon."""
         return f"swarmlet system dial-stdio {self.socket}".rstrip()
 
     def command(self, *options: str, run: str = "") -> list[str]:

@@ -69,7 +69,7 @@ class Tunnel:
             self._redirect(None)
 
     def _open(self) -> tuple[Connection, OpenDashboardResponse]:
-        """Has a manager serve its dashboard, which a restarted one does only on request."""
+        """Asks a manager to serve its dashboard, which a restarted one does only on request."""
         connection = self._managers.dial()
         try:
             request = self._request.SerializeToString()

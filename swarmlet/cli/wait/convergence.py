@@ -217,7 +217,10 @@ class Convergence:
                 self._service = event.object.service
 
     def forget(self) -> None:
-        """Call it before a new snapshot, which contains every object that still exists."""
+        """Forgets the service and its tasks.
+
+        Call it before a new snapshot, which contains every object that still exists.
+        """
         self._tasks.clear()
         self._service = None
 
@@ -266,7 +269,10 @@ class Convergence:
         return f"its update is still paused, and its tasks keep their revision ({status.message})"
 
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
-        """The leader limits the time of each step. Raises NotConverged if the user allows less."""
+        """Evaluates a service whose pre_start steps are running.
+
+        The leader limits the time of each step. Raises NotConverged if the user allows less.
+        """
         step = service.update_status.message if service.gate.step_task_id else ""
         if step != self._step:
             self._step, self._progress_at = step, now
@@ -441,7 +447,7 @@ class Convergence:
         return now - (self._known_since or 0) >= SETTLING_SECONDS
 
     def _unplaced(self, status: ConvergenceStatus) -> str:
-        """As `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
+        """Returns the text for `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
         left = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
         is_waiting = all(s.task.status.state < pb.TASK_STATE_ASSIGNED and s.trouble for s in left.values())
         if (

@@ -157,7 +157,10 @@ class ServiceWaiter:
     def add(
         self, change: pb.Service, *, is_changed: bool = True, must_complete: bool = False
     ) -> PendingService:
-        """`change` is the service as the cluster answered: its version and that of its spec count."""
+        """Adds a service to wait for.
+
+        `change` is the service as the cluster answered: its version and that of its spec count.
+        """
         convergence = Convergence(
             change, self._timeout, self._list_nodes, is_changed=is_changed, must_complete=must_complete
         )
@@ -441,7 +444,10 @@ def slot_text(slot: Slot) -> str:
 
 
 def _labels(status: ConvergenceStatus) -> Mapping[Key, str]:
-    """Such as "2/3" for a slot, even if its number exceeds the total; hostnames for a global service."""
+    """Returns the label of each slot.
+
+    Such as "2/3" for a slot, even if its number exceeds the total; hostnames for a global service.
+    """
     if status.is_global:
         return {key: slot.hostname for key, slot in status.slots.items()}
     total = status.total

@@ -61,7 +61,10 @@ class PortWaiter:
         self.is_over = True
 
     def _await_router(self, client: Client, service: pb.Service) -> None:
-        """The first route makes it. That it fails on some node is not the service's fault: a warning."""
+        """Waits for the router, which the first route creates.
+
+        Its failure on some node is only a warning, as that is not the service's fault.
+        """
         deadline = time.monotonic() + ROUTER_TIMEOUT_SECONDS
         while True:
             response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())

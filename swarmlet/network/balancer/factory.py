@@ -44,7 +44,7 @@ class Choice(NamedTuple):
 
 
 def choose_balancer(wanted: str = AUTO) -> Choice:
-    """The `wanted` one; by default IPVS if the kernel and the programs support it, else nftables.
+    """Returns the `wanted` balancer; by default IPVS if kernel and programs support it, else nftables.
 
     nftables balances IPv6 in both cases. Blocking. Raises FailedPrecondition when the host has no such one.
     """

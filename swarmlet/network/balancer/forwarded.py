@@ -91,7 +91,7 @@ class InterfaceWatch:
         asyncio.get_running_loop().add_reader(self._socket, self._read, made)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Stops watching. Idempotent."""
         if self._socket.fileno() >= 0:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()

@@ -105,7 +105,7 @@ class IpvsBalancer:
             ipvs.run(ipvs_netlink.delete_service(mark) for mark in _own_services(known, left))
 
     def close(self) -> None:
-        """Nothing stays open: every call has a socket of its own."""
+        """Does nothing: every call has a socket of its own."""
 
     # ---- writing
 
@@ -143,7 +143,10 @@ class IpvsBalancer:
     def _write(
         self, before: Kernel, marked: Mapping[Address, int], services: Mapping[Address, VirtualService]
     ) -> None:
-        """`before`, `marked`: what the kernel has of these services, and of those to be removed."""
+        """Writes the services to IPVS.
+
+        `before`, `marked`: what the kernel has of these services, and of those to be removed.
+        """
         after, marks = _expected(services), _marked(services)
         new_marks = {vip: mark for vip, mark in marks.items() if marked.get(vip) != mark}
         with IpvsSocket() as ipvs:
@@ -220,7 +223,7 @@ def _in_routes(service: VirtualService | None) -> Address | None:
 
 
 def present_routes() -> dict[Address, Address]:
-    """Virtual IP -> source address."""
+    """Maps each virtual IP that has a route to its source address."""
     with IPRoute() as kernel:
         return _routes(kernel)
 

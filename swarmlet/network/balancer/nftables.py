@@ -138,7 +138,7 @@ class NftablesOfFamily:
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:
-        """Empty: to stay cheap, the rules only see the first packet of a connection."""
+        """Returns no counters: to stay cheap, the rules only see the first packet of a connection."""
         return {}
 
     def remove(self) -> None:

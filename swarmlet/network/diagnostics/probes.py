@@ -126,7 +126,7 @@ async def echo(
 async def resolve(
     sock: socket.socket, server: str, names: Sequence[str], rng: random.Random
 ) -> Mapping[str, Sequence[str] | str]:
-    """Name -> the IPv4 addresses that it resolves to, none if it does not exist; or why no answer came."""
+    """Maps each name to its IPv4 addresses, none if it does not exist, or to why no answer came."""
     ids = rng.sample(range(1 << 16), len(names))
     queries = {}
     for number, name in zip(ids, names, strict=True):
@@ -157,7 +157,10 @@ def _addresses(packet: bytes) -> Sequence[str] | str:
 
 
 def _echo_request(requested: tuple[Address, int], identity: int, number: int, token: bytes) -> bytes:
-    """For IPv6 the kernel computes the checksum, which also covers the addresses."""
+    """Builds an ICMP echo request.
+
+    For IPv6 the kernel computes the checksum, which also covers the addresses.
+    """
     address, packet_bytes = requested
     family = _FAMILIES[address.version]
     payload = token.ljust(packet_bytes - family.header_bytes - _ICMP_HEADER_BYTES, b"\0")
@@ -166,7 +169,7 @@ def _echo_request(requested: tuple[Address, int], identity: int, number: int, to
 
 
 def _checksum(data: bytes) -> int:
-    """RFC 1071."""
+    """Returns the Internet checksum (RFC 1071)."""
     if len(data) % 2:
         data += b"\0"
     total = sum(struct.unpack(f"!{len(data) // 2}H", data))

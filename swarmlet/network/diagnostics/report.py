@@ -103,8 +103,11 @@ async def diagnose(
     containers: Sequence[ProbeSource],
     rng: random.Random,
 ) -> pb.NetworkReport:
-    """`address`: the node's own on the underlay. `table`: what the kernel matches. Failures are reported, not
-    raised."""
+    """Examines this node's networks, and returns the report.
+
+    `address`: the node's own on the underlay. `table`: what the kernel matches. Failures are reported, not
+    raised.
+    """
     desired = frozenset(examination.network_ids)
     report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
     report.underlay_interface = await asyncio.to_thread(_interface_name, address)
@@ -140,7 +143,7 @@ async def diagnose(
 async def _ingress_probe_sources(
     node_id: str, table: EndpointTable
 ) -> AsyncGenerator[list[ProbeSource], None]:
-    """The node's own place on the ingress network, if it has one."""
+    """Yields the node's own attachment to the ingress network as a probe source, if it has one."""
     place, path = own_attachment(table, node_id), Names.of(node_id).namespace
     if place is None or not is_sandbox(path):
         yield []
@@ -196,7 +199,7 @@ def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, vantages: Sequence[Pro
 
 
 def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
-    """Addresses that take connections, and every node's own on the ingress network."""
+    """Returns addresses to probe by network and node: active tasks, and each node's own on ingress."""
     found: dict[str, dict[str, list[IPv4Address]]] = defaultdict(lambda: defaultdict(list))
     for service in table.services:
         for endpoint in service.endpoints:
@@ -256,7 +259,7 @@ async def _reach(
 async def _reach_from(
     source: ProbeSource, pairs: Sequence[Pair], rng: random.Random
 ) -> list[pb.NetworkProbe]:
-    """All addresses of the pairs are of one family."""
+    """Pings the pairs' targets from the source. All addresses of the pairs are of one family."""
     made = {
         pair: pb.NetworkProbe(
             network_id=pair.network_id,
@@ -408,7 +411,7 @@ async def _query_names(
 
 
 def _named(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, str]]]:
-    """Network id -> the services there, each by its id and a name."""
+    """Maps each network id to the services there, each by its id and a name."""
     ingress_id = table.ingress_id
     found: dict[str, list[tuple[str, str]]] = defaultdict(list)
     for service in table.services:

@@ -72,7 +72,7 @@ class ContainerNames:
             await listener.open(namespace)
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Closes the listeners. Idempotent."""
         for listener in self._listeners:
             await listener.close()
 
@@ -217,7 +217,7 @@ class _Listener:
 
 
 def _has_default_route(routes: Path) -> bool:
-    """`routes`: a namespace's /proc/net/route."""
+    """Whether `routes`, a namespace's /proc/net/route, has a default route."""
     try:
         return any(line.split()[1] == "00000000" for line in routes.read_text().splitlines())
     except OSError:
@@ -225,7 +225,7 @@ def _has_default_route(routes: Path) -> bool:
 
 
 def _bound(port: int) -> tuple[socket.socket, socket.socket]:
-    """UDP and TCP on one port of the resolver's address."""
+    """Returns a UDP and a TCP socket, bound to one port of the resolver's address."""
     tcp = _socket(socket.SOCK_STREAM, port)
     try:
         udp = _socket(socket.SOCK_DGRAM, tcp.getsockname()[1])

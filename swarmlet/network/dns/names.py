@@ -107,7 +107,10 @@ class NameTable:
         return all(each in self._zones and self._zones[each].is_internal for each in network_ids)
 
     def lookup(self, dns_client: DnsClient, name: str) -> Addresses | None:
-        """`name`: without a trailing dot, in any case. None if no network of the client has it."""
+        """Returns the addresses of a name.
+
+        `name`: without a trailing dot, in any case. None if no network of the client has it.
+        """
         desired = name.lower()
         zones = [self._zones[network_id] for network_id in dns_client.networks]
         here = [zone.forward.get(desired, []) for zone in zones]
@@ -168,7 +171,7 @@ def _name(zone: _Zone, stack: str, name: str, leads_to: Addresses) -> None:
 
 
 def _together(found: Sequence[Addresses]) -> Addresses:
-    """An alias that several services share leads to all of them."""
+    """Merges the addresses: an alias that several services share leads to all of them."""
     if len(found) == 1:
         return found[0]
     return Addresses(tuple(dict.fromkeys(a for each in found for a in each.addresses)), rotates=True)

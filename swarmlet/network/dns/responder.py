@@ -70,7 +70,7 @@ class Responder:
             self._cache.clear()
 
     def are_internal(self, network_ids: Iterable[str]) -> bool:
-        """As `NameTable.are_internal`."""
+        """Whether none of these networks leads outside; True while there is no name table."""
         return self._table is None or self._table.are_internal(network_ids)
 
     def respond(
@@ -145,7 +145,7 @@ def _packed(query: Any, records: list[Any], size: int) -> bytes:
 
 
 def _reply(query: Any, records: list[Any], *, is_whole: bool = True) -> bytes:
-    """Unless `is_whole`, the reply tells the client to ask again over TCP."""
+    """Builds a reply. Unless `is_whole`, the reply tells the client to ask again over TCP."""
     reply = query.reply(ra=1, aa=1)
     reply.header.tc = int(not is_whole)
     reply.add_answer(*records)

@@ -48,14 +48,14 @@ class DnsServer:
         self._tcp_clients = 0
 
     async def serve(self, udp: socket.socket, tcp: socket.socket) -> None:
-        """Takes over sockets that are bound already. They may belong to another network namespace."""
+        """Serves on sockets that are bound already. They may belong to another network namespace."""
         self._udp = udp
         udp.setblocking(False)
         asyncio.get_running_loop().add_reader(udp, self._on_datagram, udp)
         self._tcp = await asyncio.start_server(self._on_connection, sock=tcp)
 
     async def close(self) -> None:
-        """May be called repeatedly, or without `serve`."""
+        """Stops serving. May be called repeatedly, or without `serve`."""
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
             self._udp.close()
@@ -116,7 +116,7 @@ class DnsServer:
             writer.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A client may ask more than once on a connection (RFC 7766)."""
+        """Serves a TCP connection, on which a client may send several queries (RFC 7766)."""
         while True:
             async with asyncio.timeout(TCP_IDLE_SECONDS):
                 length = int.from_bytes(await reader.readexactly(2), "big")

@@ -129,7 +129,7 @@ async def _over_tcp(query: bytes, connected: socket.socket) -> bytes:
 
 
 def node_nameservers() -> list[Nameserver]:
-    """For names outside of the cluster: the engine's `dns` setting, or else the host's servers. Blocking."""
+    """Returns the upstream servers: the engine's `dns` setting, or else the host's. Blocking."""
     configured = EngineSettings().nameservers()[:NAMESERVERS_MAX]
     return [Nameserver(address) for address in configured] or nameservers_of(RESOLV_CONF)
 

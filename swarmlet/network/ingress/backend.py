@@ -74,10 +74,11 @@ class InnerRules(Protocol):
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
-        """As `HostRules.write`. `own`: the node's address on the ingress network, if it has one.
+        """Writes the rules for these ports, like `HostRules.write`.
 
-        `segment_bytes_max`: the limit for TCP segments on the ingress network. Without it, only ICMP, which
-        many networks drop, could tell a server that its packets are too large.
+        `own`: the node's address on the ingress network, if it has one. `segment_bytes_max`: the limit for
+        TCP segments on the ingress network. Without it, only ICMP, which many networks drop, could tell a
+        server that its packets are too large.
         """
 
     def traffic(self) -> Mapping[str, Traffic]:

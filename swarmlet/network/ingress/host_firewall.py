@@ -57,7 +57,7 @@ class DockersAddress:
         return repaired
 
     def remove(self) -> None:
-        """Idempotent."""
+        """Removes the rules. Idempotent."""
         try:
             self._opened().remove()
         except FailedPrecondition as error:
@@ -70,7 +70,7 @@ class DockersAddress:
 
 
 def _docker_ingress_address(kernel: IPRoute) -> IPv4Address:
-    """The one after the bridge's own, which Docker gives to its ingress namespace."""
+    """Returns the address that Docker gives to its ingress namespace: the one after the bridge's own."""
     for each in kernel.get_addr(family=2, label=GATEWAY_BRIDGE):
         return IPv4Address(each.get_attr("IFA_LOCAL")) + 1
     return _USUAL_BRIDGE.ip + 1

@@ -58,7 +58,7 @@ class ContainerDialer:
         return self._namespace.transparent_socket(kind, client), str(_ADDRESS)
 
     def refused_datagram(self, backend: Backend) -> None:
-        """Datagrams always go over IPv4."""
+        """Does nothing: datagrams always go over IPv4."""
 
     def close(self) -> None:
         self._is_closed = True

@@ -165,7 +165,7 @@ class IngressDialer:
         return backend.host in self._ipv6
 
     async def prepare(self) -> None:
-        """`settle` has done that."""
+        """Does nothing: `settle` has prepared the namespace."""
 
     def masquerading(self, kind: socket.SocketKind) -> socket.socket:
         return self.socket_of(socket.AF_INET, kind)

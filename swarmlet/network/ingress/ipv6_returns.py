@@ -175,10 +175,10 @@ def _elements(values: Iterable[IPv4Address | TargetPort]) -> Elements:
 
 
 def _write_first_routes(kernel: IPRoute, index: int, own: IPv6Address, ports: Collection[TargetPort]) -> int:
-    """An answer needs some route before its mark can choose the right one. Returns the number of changes.
+    """Writes the route that an answer needs before its mark can choose the right one.
 
-    Answers are told by their source port. A rule for the source address would also match the task's own
-    connections, since the kernel gives them that address if it finds no other.
+    Returns the number of changes. Answers are told by their source port. A rule for the source address would
+    also match the task's own connections, since the kernel gives them that address if it finds no other.
     """
     table = {"family": AF_INET6, "table": _ANSWERS_TABLE}
     missing = not list(kernel.get_routes(**table))

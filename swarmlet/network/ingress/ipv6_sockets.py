@@ -32,7 +32,7 @@ class SocketNamespace(Namespace):
         return spare.pop()
 
     def transparent_socket(self, kind: socket.SocketKind, client: tuple[Any, ...]) -> socket.socket:
-        """One that sends from the client's address."""
+        """Returns a socket that sends from the client's address."""
         made = self.new_socket(socket.AF_INET6, kind)
         try:
             made.setsockopt(socket.IPPROTO_IPV6, _IPV6_TRANSPARENT, 1)

@@ -72,7 +72,7 @@ class _Rules:
         self._ports: Mapping[Port, int] | None = None
 
     def write(self, rules: dict[str, Rules], ports: Mapping[Port, int], *, verify: bool) -> int:
-        """`ports`: with their marks. As `HostRules.write`."""
+        """Writes the rules, and the ports with their marks, like `HostRules.write`."""
         known, self._ports = self._ports, None
         broken = 0
         if known is None or verify:

@@ -71,7 +71,7 @@ class PublishedPorts:
 
     @property
     def namespace(self) -> Namespace | None:
-        """As `Ingress.namespace`."""
+        """The ingress namespace, if there is one; see `Ingress.namespace`."""
         return None if self._ingress is None else self._ingress.namespace
 
     async def start(self, balancer: str = AUTO) -> None:
@@ -146,7 +146,7 @@ class PublishedPorts:
             await self._ingress.remove()
 
     async def close(self) -> None:
-        """What the kernel publishes stays, for a successor to take over."""
+        """Stops serving. What the kernel publishes stays, for a successor to take over."""
         self._reservation.replace(())
         await self.ipv6.close()
         if self._ingress is not None:

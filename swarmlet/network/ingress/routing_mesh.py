@@ -181,7 +181,10 @@ class Ingress:
         return repaired
 
     async def traffic(self, services: Mapping[str, str]) -> Mapping[tuple[str, str], Traffic]:
-        """As `TrafficCount.take`; empty before the first `sync`. Works at any time. Raises BalancerFailed."""
+        """Returns totals like `TrafficCount.take`; empty before the first `sync`.
+
+        Works at any time. Raises BalancerFailed.
+        """
         inside, rules = self._inside, self._inner_rules
         if inside is None or rules is None:
             return {}
@@ -258,7 +261,7 @@ class Ingress:
         return self._inside
 
     def _leave(self) -> None:
-        """Blocking."""
+        """Closes the handle of the ingress namespace. Blocking."""
         inside, self._inside = self._inside, None
         self._inner_rules = self._network = None
         if inside is not None:
@@ -316,7 +319,7 @@ class Ingress:
 
 
 def _is_published(port: Forward | None, requested: IPv4Address) -> bool:
-    """In the host's namespace: whether clients who send to this address reach the port."""
+    """Whether clients who send to this address reach the port. Call it in the host's namespace."""
     return port is not None and port.host_address in (None, requested) and is_here(str(requested))
 
 

@@ -64,7 +64,7 @@ class Iptables:
         """Our rules as the kernel listed them after `_tables` was written."""
 
     def read(self) -> frozenset[str]:
-        """Our rules, each with its table in front. Raises BalancerFailed.
+        """Returns our rules, each with its table in front. Raises BalancerFailed.
 
         Before the first write, looks in every variant that a predecessor may have used.
         """
@@ -145,7 +145,7 @@ class Iptables:
         return "\n".join(lines) + "\n"
 
     def _place(self, name: str) -> tuple[str, str, str]:
-        """Table, hook, and our chain that it jumps to."""
+        """Returns the table, the hook, and our chain that it jumps to."""
         table, _, hook = name.partition(" ")
         return table, hook or self._hook, f"{self._chain}-{hook}" if hook else self._chain
 
@@ -173,7 +173,10 @@ class Iptables:
 
 
 def has_iptables() -> bool:
-    """Without the program, no engine on this host can drop forwarded packets with it either."""
+    """Whether iptables is installed.
+
+    Without the program, no engine on this host can drop forwarded packets with it either.
+    """
     return shutil.which("iptables-save") is not None
 
 

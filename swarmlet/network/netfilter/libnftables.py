@@ -103,7 +103,10 @@ class Nft:
         return 3
 
     def remove(self, table: str) -> None:
-        """Idempotent; also removes the copy that a killed process may have left. Raises BalancerFailed."""
+        """Removes the table, and the copy that a killed process may have left.
+
+        Idempotent. Raises BalancerFailed.
+        """
         self.run("\n".join(f"add table {each}\ndelete table {each}" for each in (table, _copy_of(table))))
 
     def listed(self, command: str, *, elements: bool = True) -> list[dict[str, Any]] | None:

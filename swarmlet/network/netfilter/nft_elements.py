@@ -68,7 +68,7 @@ def _parts(elements: Sequence[Element]) -> Iterable[tuple[str, tuple[Element, ..
 
 @lru_cache(16)
 def _payload(family: int, table: str, name: str, elements: tuple[Element, ...]) -> bytes:
-    """Cached, since all containers on a network get the same change."""
+    """Encodes a change of set elements. Cached, since all containers on a network get the same change."""
     attrs = {
         "NFTA_SET_ELEM_LIST_TABLE": table,
         "NFTA_SET_ELEM_LIST_SET": name,

@@ -46,13 +46,13 @@ class RuleState(NamedTuple):
     """Of ip_tables, without their counters."""
 
     def may_have(self, chain: str) -> bool:
-        """False if no chain has a name that contains this one. Raises BalancerFailed."""
+        """Whether some chain's name may contain this one. Raises BalancerFailed."""
         name = chain.encode()
         return any(name in table for table in self.tables) or (self.generation > 0 and _is_in_nftables(name))
 
 
 def rule_state() -> RuleState:
-    """Raises BalancerFailed."""
+    """Reads the current state of nftables and iptables rules. Raises BalancerFailed."""
     try:
         number = generation()
     except BalancerFailed:
@@ -92,7 +92,7 @@ def _entries(descriptor: int, table: bytes) -> bytes:
 
 
 def _option(descriptor: int, option: int, requested: bytes) -> bytes:
-    """Python's `getsockopt` cannot pass data to the kernel, which these options need."""
+    """Calls getsockopt through libc: Python's cannot pass data to the kernel, which these options need."""
     buffer = ctypes.create_string_buffer(requested, len(requested))
     length = ctypes.c_uint(len(requested))
     if _libc.getsockopt(descriptor, socket.IPPROTO_IP, option, buffer, ctypes.byref(length)) != 0:

@@ -175,7 +175,7 @@ class RuleTable(Generic[K, V]):
         return None if objects is None else list(_listed_elements(objects))
 
     def counted(self, name: str) -> dict[tuple[Any, ...], tuple[int, int]]:
-        """Key -> packets and bytes, of a set that counts, in one read. Raises BalancerFailed."""
+        """Returns packets and bytes by key, of a set with counters, in one read. Raises BalancerFailed."""
         objects = self._nft.listed(f"list set {self._table} {name}") or []
         elements = [each["elem"] for entry in objects for each in entry.get("set", {}).get("elem", [])]
         return {
@@ -184,7 +184,7 @@ class RuleTable(Generic[K, V]):
         }
 
     def remove(self) -> None:
-        """Idempotent. Raises BalancerFailed."""
+        """Removes the table. Idempotent. Raises BalancerFailed."""
         self._known = None
         self._generations.forget(self._table)
         self._nft.remove(self._table)
@@ -265,7 +265,7 @@ def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:
 
 
 def _listed_elements(objects: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, str, str]]:
-    """Map or set, key, and value, of each element in a listing."""
+    """Yields the map or set, the key, and the value of each element in a listing."""
     for entry in objects:
         holder = entry.get("map") or entry.get("set") or {}
         for element in holder.get("elem", []):

@@ -168,7 +168,10 @@ def _matches_flow(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
 def _forget(
     is_wanted: Callable[[_Flow], bool], marks: Collection[bytes], family: int, *kinds: Mapping[str, object]
 ) -> None:
-    """`marks`: entries that contain none of these byte strings are skipped before they are parsed."""
+    """Deletes the conntrack entries that `is_wanted` selects.
+
+    `marks`: entries that contain none of these byte strings are skipped before they are parsed.
+    """
     if not marks or not int(_COUNT.read_text()):
         return
     requests = [encode(nfct_msg, kind, nfgen_family=family) for kind in kinds]

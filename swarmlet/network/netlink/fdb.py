@@ -61,7 +61,7 @@ def list_neighbours(kernel: RouteSocket, index: int) -> list[Entry]:
 
 
 def list_addresses(kernel: RouteSocket, index: int = 0) -> dict[Interface, int]:
-    """Address -> link, of one link or all, without IPv6's link-local ones. Raises OSError."""
+    """Maps addresses to links, for one link or all, without IPv6's link-local ones. Raises OSError."""
     found: dict[Interface, int] = {}
     for data in kernel.dump(RTM_GETADDR, encode(ifaddrmsg)):
         each = decode(ifaddrmsg, data)

@@ -140,7 +140,7 @@ def _decoded(command: int, payload: bytes) -> Message:
 
 @lru_cache(_CACHED_MAX)
 def _entry_change(name: str, kind: Kind[K], key: K, mark: int | None) -> Change:
-    """Without a mark, it removes the entry."""
+    """Returns the change that adds the entry or, without a mark, removes it."""
     entry = dict(kind.describe(key))
     if mark is None:
         return Change(_DELETE, 0, _message(_DELETE, SETNAME=name, DATA=nested(entry)), f"taking {key} out")

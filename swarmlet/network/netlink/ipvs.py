@@ -107,7 +107,7 @@ def reset_service(service: Service) -> Command:
 
 
 def delete_service(service: Service) -> Command:
-    """Its connections lose their backends and are cut."""
+    """Returns the command that deletes a service. Its connections lose their backends and are cut."""
     return _command(ipvs.IPVS_CMD_DEL_SERVICE, service)
 
 
@@ -176,7 +176,10 @@ def idle_tcp_seconds() -> int:
 
 
 def has_settings() -> bool:
-    """False if the namespace belongs to another user namespace than the host's, as with `userns-remap`."""
+    """Whether IPVS's sysctls exist here.
+
+    False if the namespace belongs to another user namespace than the host's, as with `userns-remap`.
+    """
     return _SETTINGS_PLACE.exists()
 
 
@@ -311,6 +314,6 @@ def _family_id(description: bytes) -> int:
 
 @lru_cache
 def _traffic(counters: bytes) -> Traffic:
-    """Cached, since all services without traffic have the same counters."""
+    """Decodes counters. Cached, since all services without traffic have the same counters."""
     found = attributes(counters)
     return Traffic(*(number_of(found[number]) for number in _COUNTED))

@@ -89,8 +89,11 @@ def make_bridge(name: str) -> Call:
 
 
 def make_vxlan(name: str, settings: VxlanSettings, mtu: int, namespace_fd: int) -> Call:
-    """To be sent by the underlay's socket: the device is made in the other namespace, but its packets leave
-    through the underlay's. It learns nothing, and sends to no multicast group."""
+    """Returns the call that creates a VXLAN device.
+
+    To be sent by the underlay's socket: the device is made in the other namespace, but its packets leave
+    through the underlay's. It learns nothing, and sends to no multicast group.
+    """
     return _make(
         f"{name} (VNI {settings.vni}, UDP port {settings.port})",
         ifname=name,
@@ -108,7 +111,7 @@ def make_vxlan(name: str, settings: VxlanSettings, mtu: int, namespace_fd: int) 
 def make_veth(
     name: str, mtu: int, other: str, other_mac: bytes, other_mtu: int, namespace_fd: int, bridge: int
 ) -> Call:
-    """A veth pair with one end as a port of the bridge and the other in another namespace."""
+    """Returns the call that creates a veth pair: one end in the bridge, the other in another namespace."""
     peer = {"ifname": other, "address": other_mac.hex(":"), "mtu": other_mtu, "net_ns_fd": namespace_fd}
     return _make(f"the pair {name}", ifname=name, kind="veth", mtu=mtu, master=bridge, peer=peer, state="up")
 

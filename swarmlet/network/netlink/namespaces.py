@@ -48,7 +48,7 @@ class Namespace:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 
     def call(self, work: Callable[[], T]) -> T:
-        """As `run`, but blocking."""
+        """Runs `work` in the namespace like `run`, but blocking."""
         return self._executor.submit(work).result()
 
     def close(self) -> None:

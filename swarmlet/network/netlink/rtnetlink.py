@@ -127,7 +127,7 @@ class RouteSocket:
         return refusals
 
     def apply_together(self, changes: Sequence[Change]) -> list[Refusal]:
-        """As `apply`, in a single datagram, as a transaction of nftables has to be sent."""
+        """Applies the changes like `apply`, but in one datagram, as an nftables transaction requires."""
         size = sum(_HEADER_BYTES + len(change.payload) for change in changes)
         self._netlink.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, size + _DATAGRAM_BYTES_MAX)
         return self._batch(changes)
@@ -172,7 +172,7 @@ class RouteSocket:
         return refusals
 
     def _dump(self, kind: int, payload: bytes) -> tuple[list[bytes], bool]:
-        """Also returns whether nothing changed meanwhile."""
+        """Returns the payloads of one dump, and whether nothing changed meanwhile."""
         found: list[bytes] = []
         whole = True
         for header, data in self._replies(self._send([Change(kind, NLM_F_DUMP, payload, "")])):
@@ -210,7 +210,7 @@ def encode(message_class: type, attrs: Mapping[str, object] | None = None, /, **
 
 
 def encode_attribute(number: int, value: bytes) -> bytes:
-    """One attribute alone, for messages of which the rest is cached."""
+    """Encodes a single attribute, for messages of which the rest is cached."""
     attribute = nlmsg.binary().setvalue(value)
     attribute["header"]["type"] = number
     attribute.encode()
@@ -223,7 +223,7 @@ def nested(attrs: Mapping[str, object]) -> dict[str, object]:
 
 
 def decode(message_class: type, payload: bytes, /, **fields: object) -> Message:
-    """`fields`: what the class needs to know that is not in the payload."""
+    """Decodes a payload. `fields`: what the class needs to know that is not in the payload."""
     message = message_class(payload, length=len(payload))
     message.header = None
     message.update(fields)
@@ -232,7 +232,10 @@ def decode(message_class: type, payload: bytes, /, **fields: object) -> Message:
 
 
 def attributes(data: bytes, start: int = 0) -> dict[int, bytes]:
-    """Number -> value, after a fixed header of `start` bytes. For readers that `decode` is too slow for."""
+    """Returns attribute values by number, after a fixed header of `start` bytes.
+
+    For readers that `decode` is too slow for.
+    """
     found: dict[int, bytes] = {}
     end = len(data)
     unpack = _ATTRIBUTE.unpack_from
@@ -282,7 +285,7 @@ def _error(payload: bytes) -> tuple[int, str]:
 
 
 def _reason(number: int, explanation: str | None) -> str:
-    """With the kernel's own explanation, if it gave one."""
+    """Returns the errno's text, with the kernel's own explanation if it gave one."""
     text = os.strerror(number)
     return f"{text} ({explanation})" if explanation and explanation != text else text
 

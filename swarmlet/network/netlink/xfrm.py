@@ -156,13 +156,16 @@ class Policy:
 
 
 def list_states(kernel: RouteSocket) -> list[State]:
-    """Our states. One that has other settings than we give is returned without a key. Raises OSError."""
+    """Lists our states.
+
+    One that has other settings than we give is returned without a key. Raises OSError.
+    """
     found = (read_state(data) for data in kernel.dump(_GET_STATE, b""))
     return [state for state in found if state is not None]
 
 
 def list_policies(kernel: RouteSocket) -> list[tuple[Policy, bool]]:
-    """Our policies, each with whether it is as intended. Raises OSError."""
+    """Lists our policies, each with whether it is as intended. Raises OSError."""
     found = (_policy(decode(PolicyInfo, data)) for data in kernel.dump(_GET_POLICY, b""))
     return [policy for policy in found if policy is not None]
 

@@ -47,7 +47,10 @@ class Entries(NamedTuple):
 
 
 def entries_of(peers: Iterable[OverlayPeer]) -> Entries:
-    """If peers with the same MAC or address contradict each other, the smaller value wins on every node."""
+    """Returns the forwarding and neighbour entries for the peers.
+
+    If peers with the same MAC or address contradict each other, the smaller value wins on every node.
+    """
     forwarding: dict[bytes, bytes] = {}
     neighbours: dict[bytes, bytes] = {}
     for peer in peers:
@@ -75,7 +78,7 @@ class EntryDiff(NamedTuple):
 
 
 def diff_peers(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entries) -> EntryDiff:
-    """`entries` are those of `before`."""
+    """Returns the entries that differ between two sets of peers. `entries` are those of `before`."""
     differing = before ^ after
     macs = {peer.mac for peer in differing}
     addresses = _contested_addresses(differing, before, entries)
@@ -222,7 +225,7 @@ def _stays(entry: Entry) -> bool:
 def neighbour_steps(
     link: int, desired: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
 ) -> list[Step]:
-    """`drift`: as for `forwarding_steps`."""
+    """Returns the steps that correct the neighbour entries. `drift`: as for `forwarding_steps`."""
     current = {entry.address: entry for entry in found}
     steps: list[Step] = []
     for address, entry in current.items():
@@ -265,7 +268,7 @@ def port_entry_steps(
 def address_steps(
     link: int, desired: frozenset[Interface], found: Iterable[Interface], *, drift: bool
 ) -> list[Step]:
-    """`drift`: as for `forwarding_steps`."""
+    """Returns the steps that correct the bridge's addresses. `drift`: as for `forwarding_steps`."""
     current = frozenset(found)
     extra = [
         Step(

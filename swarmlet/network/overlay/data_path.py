@@ -63,7 +63,7 @@ class DataPath:
 
     @property
     def mtu(self) -> int:
-        """Of the interface, when it was last seen; 0 if it never was."""
+        """The interface's MTU when it was last seen; 0 if it never was."""
         return 0 if self._seen is None else self._seen.mtu
 
     def described(self) -> pb.DataPath:

@@ -92,7 +92,10 @@ def spi_of(source: IPv4Address, clock: int) -> int:
 
 
 def state_of(source: IPv4Address, destination: IPv4Address, clock: int, secret: bytes) -> State:
-    """Every direction between two nodes has its own key, so that a nonce may occur in both."""
+    """Derives the IPsec state for one direction.
+
+    Every direction between two nodes has its own key, so that a nonce may occur in both.
+    """
     info = b"swarmlet overlay" + source.packed + destination.packed + clock.to_bytes(8, "big")
     key = HKDFExpand(SHA256(), xfrm.KEY_BYTES, info).derive(secret)
     return State(source, destination, spi_of(source, clock), key)
@@ -113,7 +116,7 @@ def desired_states(peering: Peering) -> DesiredStates:
 def state_steps(
     desired: DesiredStates, before: DesiredStates | None, found: Iterable[State], *, settle: bool
 ) -> list[Step]:
-    """In the order in which they are to be done: receiving comes before sending.
+    """Returns the steps that correct the IPsec states, in order: receiving comes before sending.
 
     `before`: what the last call wanted; None: not known. Without `settle`, replaced states for sending stay
     until the next call, for packets that are still on their way through them.
@@ -142,7 +145,10 @@ def state_steps(
 
 
 def use_of(keys: EncryptionKeys, desired: DesiredStates, found: Iterable[State]) -> KeyUse:
-    """To be called when all wanted states exist. `found`: those listed before, with their packet counts."""
+    """Returns the clocks of the newest key, and of the primary one if it is due for rotation.
+
+    To be called when all wanted states exist. `found`: those listed before, with their packet counts.
+    """
     sending = set(desired.sending)
     is_worn = any(state.sent > xfrm.PACKETS_MAX // 2 for state in found if state in sending)
     return KeyUse(max(keys.secrets, default=0), keys.primary if is_worn else 0)

@@ -14,7 +14,10 @@ from swarmlet.network.overlay_spec import OverlayFailed
 
 
 def set_mtus(sandbox: Path, mtus: Mapping[str, int]) -> None:
-    """`mtus`: by the interfaces' MAC addresses. Raises OverlayFailed or OSError."""
+    """Sets the MTUs in a namespace.
+
+    `mtus`: by the interfaces' MAC addresses. Raises OverlayFailed or OSError.
+    """
     # The container may have ended meanwhile.
     with suppress(NotFound), closing(Namespace(sandbox)) as inside:
         inside.call(lambda: _set_mtus(mtus))

@@ -86,7 +86,7 @@ class OverlayNetwork(LinkNamespace):
             super().__init__(path)
 
     def sync(self, spec: OverlaySpec, *, verify: bool) -> Repairs:
-        """As Overlays.sync, for this network."""
+        """Syncs this network with its spec; see `Overlays.sync`."""
         last, self._last = self._last, None
         with failing_as(spec.network_id, "reading what the kernel has"):
             # Differences that remain after this were made by other programs.
@@ -98,7 +98,10 @@ class OverlayNetwork(LinkNamespace):
         return repairs
 
     def use_vxlan(self, vxlan: VxlanSettings) -> None:
-        """The next sync replaces the VXLAN device; containers keep their interfaces. Any thread."""
+        """Sets new VXLAN settings.
+
+        The next sync replaces the VXLAN device; containers keep their interfaces. Any thread.
+        """
         self.vxlan, self._last = vxlan, None
 
     def is_synced_to(self, spec: OverlaySpec) -> bool:
@@ -124,7 +127,7 @@ class OverlayNetwork(LinkNamespace):
         return [Difference(kind, text) for kind, text in dict.fromkeys(reported)]
 
     def attach(self, mac: str, mtu: int) -> str:
-        """As Overlays.attach."""
+        """Creates the veth pair for this MAC address; see `Overlays.attach`."""
         name = self._port_name(mac)
         with failing_as(self._id, f"attaching {mac}"):
             port = links.find_link(self.kernel, name=name)
@@ -148,7 +151,7 @@ class OverlayNetwork(LinkNamespace):
         return name
 
     def detach(self, mac: str) -> None:
-        """As Overlays.detach."""
+        """Removes the veth pair of this MAC address; see `Overlays.detach`."""
         with failing_as(self._id, f"detaching {mac}"):
             port = links.find_link(self.kernel, name=self._port_name(mac))
             if port is not None:
@@ -184,7 +187,10 @@ class OverlayNetwork(LinkNamespace):
         return Repairs(changed=len(changes)), turn.applied_to(last.entries)
 
     def _repair(self, spec: OverlaySpec, desired: Entries, *, is_first: bool, drift: bool) -> Repairs:
-        """`drift`: whether other programs made the differences between the entries."""
+        """Compares the whole network with the spec, and repairs it.
+
+        `drift`: whether other programs made the differences between the entries.
+        """
         repaired: Counter[str] = Counter()
         if not holds(self.path, self.fd):
             hold(Path(f"/proc/self/fd/{self.fd}"), self.path)
@@ -352,7 +358,7 @@ def _read(path: Path) -> str | None:
 
 
 def _write(path: Path, value: str) -> bool:
-    """False if the system's settings are read-only."""
+    """Writes a sysctl. Returns False if the system's settings are read-only."""
     try:
         path.write_text(value)
     except OSError:

@@ -73,7 +73,7 @@ class Overlays:
         self._all = asyncio.Lock()
 
     def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
-        """From the next sync on, all packets have this source address, and fit this MTU unless it is 0."""
+        """Sets the source address of all packets, and their MTU unless it is 0, from the next sync on."""
         self._source, self._mtu_max = source, mtu
 
     async def sync(
@@ -140,7 +140,7 @@ class Overlays:
                 await network.run(partial(network.detach, mac))
 
     async def compare(self, specs: Sequence[OverlaySpec]) -> dict[str, list[Difference]]:
-        """Network id -> what a sync would repair. Repairs nothing."""
+        """Returns, by network id, what a sync would repair. Repairs nothing."""
         found: dict[str, list[Difference]] = {}
         for spec in specs:
             async with self._held(spec.network_id) as network:
@@ -176,7 +176,7 @@ class Overlays:
         return self._encryption.use
 
     def namespace_name(self, vni: int) -> str:
-        """As `ip netns` shows it, whether the network exists or not."""
+        """Returns the namespace's name as `ip netns` shows it, whether the network exists or not."""
         return f"{self._prefix}{vni}"
 
     async def close(self) -> None:
@@ -331,7 +331,10 @@ def _collecting(failures: list[OverlayFailed]) -> Iterator[None]:
 
 
 def _make_room_for_neighbours() -> None:
-    """Raises the machine's limits if they are lower. They exist only in the initial network namespace."""
+    """Increases the kernel's neighbour table limits if they are lower.
+
+    They exist only in the initial network namespace.
+    """
     for family in ("ipv4", "ipv6"):
         for name, least in reversed(NEIGHBOURS_MAX.items()):
             path = Path(_NEIGHBOUR_SETTINGS.format(family)) / name
@@ -359,7 +362,7 @@ async def can_overlay() -> str:
 
 
 def _try_devices() -> None:
-    """Raises OverlayUnsupported for the first that the kernel does not have."""
+    """Creates each kind of device. Raises OverlayUnsupported for the first that the kernel does not have."""
     with Path("/proc/thread-self/ns/net").open() as own, RouteSocket() as kernel:
         vxlan = VxlanSettings(1, VXLAN_PORT, proxy=True)
         tries = {

@@ -64,7 +64,10 @@ class AddressBook:
         self._writing = asyncio.Lock()
 
     def load(self) -> None:
-        """Blocking. If the file cannot be read, logs this and starts without any records."""
+        """Loads the records.
+
+        Blocking. If the file cannot be read, logs this and starts without any records.
+        """
         try:
             self._saved = pb.AddressBook.FromString(self._path.read_bytes())
         except FileNotFoundError:
@@ -89,7 +92,7 @@ class AddressBook:
         )
 
     async def update(self, known: Mapping[str, pb.Network]) -> None:
-        """Takes the networks of a new endpoint table, which have the leader's answers."""
+        """Applies the networks of a new endpoint table, which have the leader's answers."""
         attachable = [each for each in known.values() if networks.takes_standalone_containers(each)]
         self._networks = {each.id: self._merged(each) for each in attachable}
         self._answers = {lease.id: lease for each in attachable for lease in each.leases}
@@ -115,7 +118,7 @@ class AddressBook:
             await self._lease(pb.AddressLease(network_id=network_id, address=address, is_fixed=True))
 
     def forget_offer(self, network_id: str, ip: str) -> None:
-        """The engine has no container at that address (any more)."""
+        """Drops the offer of an address at which the engine has no container (any more)."""
         offers = self._offered_until.items()
         self._offered_until = {p: t for p, t in offers if (p[0], p[1].partition("/")[0]) != (network_id, ip)}
 
@@ -145,7 +148,7 @@ class AddressBook:
                 del self._leases[lease_id]
 
     def _merged(self, told: pb.Network) -> pb.Network:
-        """With what this node has released from its share, which the leader may not know yet."""
+        """Returns the network with this node's released addresses, which the leader may not know yet."""
         network = deepcopy(told)
         network.ClearField("leases")
         before = self._networks.get(told.id)
@@ -155,7 +158,10 @@ class AddressBook:
         return network
 
     def _held(self, network_id: str, *, fixed: bool) -> Iterator[str]:
-        """`fixed`: also the addresses that users have chosen, which wait for their own containers."""
+        """Yields the addresses that this node holds.
+
+        `fixed`: also the addresses that users have chosen, which wait for their own containers.
+        """
         network = self._networks.get(network_id)
         if network is None:
             raise NotFound(f"network {network_id} not found")
@@ -206,7 +212,7 @@ class AddressBook:
         return request.address
 
     async def _answer_to(self, request_id: str) -> pb.AddressLease | None:
-        """The leader's last word, if it says any in time."""
+        """Waits for the leader's final response to a lease request; on timeout returns the latest, if any."""
 
         def is_final() -> bool:
             return request_id in self._answers and not self._answers[request_id].is_waiting

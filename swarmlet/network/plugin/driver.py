@@ -60,7 +60,7 @@ class OverlayDriver:
     """The endpoints that this process was told of."""
 
     async def network_created(self, engine_network: str, options: Mapping[str, str]) -> None:
-        """`options`: those that the network was created with."""
+        """Records a new network of the engine. `options`: those that the network was created with."""
         network_id = options.get(networks.ENGINE_NETWORK_OPTION)
         if not network_id:
             raise InvalidArgument(
@@ -74,7 +74,7 @@ class OverlayDriver:
         self._standalone_changed()
 
     async def choose_address(self, network_id: str, *, ipv6: bool) -> str:
-        """A free one for a standalone container, with prefix length."""
+        """Returns a free address for a standalone container, with prefix length."""
         await self._until_synced(network_id)
         return await self._addresses.choose(network_id, ipv6=ipv6)
 
@@ -222,7 +222,7 @@ class OverlayDriver:
                 )
 
     def _present(self) -> Iterator[Endpoint]:
-        """Without those whose end the engine could not report, as before a reboot."""
+        """Yields the endpoints, except those whose end the engine could not report, as before a reboot."""
         for each in self._attachments.all():
             if not self._sandboxes.is_gone(each.sandbox) if each.sandbox else each.endpoint in self._created:
                 yield each

@@ -46,7 +46,7 @@ def install_spec(directory: Path) -> bool:
 
 
 def remove_spec(directory: Path) -> None:
-    """Blocking. Raises OSError."""
+    """Removes the IPAM plugin's spec file. Blocking. Raises OSError."""
     _spec_in(directory).unlink(missing_ok=True)
 
 

@@ -82,7 +82,10 @@ class DockerPlugin:
         }
 
     async def start(self) -> None:
-        """Raises FailedPrecondition when another daemon serves this engine, or it cannot be served."""
+        """Starts serving the plugin.
+
+        Raises FailedPrecondition when another daemon serves this engine, or it cannot be served.
+        """
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -111,7 +114,10 @@ class DockerPlugin:
             await self._listen()
 
     async def close(self) -> None:
-        """May be called repeatedly, or without `start`. The engine's calls fail until the next start."""
+        """Stops serving.
+
+        May be called repeatedly, or without `start`. The engine's calls fail until the next start.
+        """
         await self._stop_listening()
         if self._inode and self._kind == IPAM_DRIVER:
             # An engine that starts would wait for a socket that refuses; see `ipam.install_spec`.
@@ -208,7 +214,7 @@ class DockerPlugin:
     # ---- the IPAM driver
 
     async def _request_pool(self, arguments: Json) -> Json:
-        """The pool's id says all that later calls need."""
+        """Handles RequestPool. The pool's id holds all that later calls need."""
         network_id = _texts(arguments.get("Options")).get(ENGINE_NETWORK_OPTION)
         if not network_id:
             raise InvalidArgument("this IPAM driver is only for the networks of the swarm")

@@ -80,14 +80,14 @@ class TrackedConnection(Protocol):
     """A connection that goes, or is about to go, to a backend."""
 
     def backend_gone(self) -> None:
-        """The backend is not even draining any more: its task has ended or its node is down."""
+        """Called when the backend is not even draining any more: its task has ended or its node is down."""
 
 
 class Dialer(Protocol):
     """Makes non-blocking sockets for backends, perhaps in another namespace. Methods raise OSError."""
 
     async def prepare(self) -> None:
-        """Call before `preserving` for a connection."""
+        """Prepares for a connection. Call it before `preserving`."""
 
     def masquerading(self, kind: socket.SocketKind) -> socket.socket:
         """A socket that reaches backends at their `host`."""
@@ -101,7 +101,7 @@ class Dialer(Protocol):
         """
 
     def refused_datagram(self, backend: Backend) -> None:
-        """Call when the backend has refused a datagram from `preserving`."""
+        """Reports that the backend has refused a datagram from `preserving`."""
 
 
 class BackendPool:
@@ -144,7 +144,7 @@ class BackendPool:
         changed.set()
 
     def retire(self) -> None:
-        """The port is no longer published: takes no new connections, and lets open ones end by themselves."""
+        """Drains a port that is no longer published: no new connections, and open ones end by themselves."""
         self.update(Route(draining=self._route.draining.union(self._route.active)))
 
     def acquire(

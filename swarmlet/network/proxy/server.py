@@ -140,8 +140,9 @@ class PortProxy:
         return report
 
     async def _send_request(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
-        """As `port_probes.ProbeFunction`: whether it is listened on, and one of its tasks takes
-        connections.
+        """Probes whether the port is listened on, and a task accepts connections.
+
+        A `port_probes.ProbeFunction`.
         """
         published = PublishedPort(port.protocol, port.published_port)
         states = [self._listeners.state(Place(published, each)) for each in self._addresses(port.host_ip)]
@@ -223,7 +224,7 @@ class Listeners:
             self._ports.popitem()[1].close()
 
     async def finish(self) -> None:
-        """As `close`, but open connections get `backends.DRAIN_SECONDS` to end."""
+        """Closes like `close`, but open connections get `backends.DRAIN_SECONDS` to end."""
         for port in self._ports.values():
             port.stop_listening()
         await until_idle([port.pool for port in self._ports.values()])

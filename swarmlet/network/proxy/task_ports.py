@@ -75,7 +75,7 @@ class TaskPorts:
     async def expose(
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
-        """Addresses that any node can dial, in place of the task's own, and `host_ports` with numbers.
+        """Returns addresses that any node can dial in place of the task's own, and `host_ports` with numbers.
 
         Raises OSError.
         """
@@ -120,14 +120,14 @@ class TaskPorts:
                 await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     def withdraw(self, task_id: str) -> None:
-        """Takes no more connections for the task; idempotent."""
+        """Stops accepting connections for the task; idempotent."""
         _release(self._held.pop(task_id, []))
         ipv6 = self._ipv6.pop(task_id, _Ipv6Side())
         ipv6.ports.clear()
         _release(ipv6.held)
 
     async def finish_ipv6(self) -> None:
-        """Takes no more IPv6 clients, and gives their open connections a moment to end."""
+        """Stops accepting IPv6 clients, and gives their open connections a moment to end."""
         await self.publish_ipv6(False)
         await until_idle([pool for ipv6 in self._ipv6.values() for pool, _ in ipv6.ports])
 
@@ -160,7 +160,7 @@ class TaskPorts:
             await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     async def _relay(self, held: _Held, pool: BackendPool, protocol: pb.PortProtocol.ValueType) -> int:
-        """On the next free port of the range; on any if all are taken, although a firewall may block it."""
+        """Listens on the next free relay port; on any if all are taken, although a firewall may block it."""
         host = self._address_for_others()
         # One by one, so that a port that was just given up is the last to be used again: a node that was away
         # may still send clients of another service there.

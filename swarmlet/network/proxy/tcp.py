@@ -127,7 +127,7 @@ class ClientConnection(asyncio.Protocol):
             self._client.close()
 
     def backend_gone(self) -> None:
-        """The backend's task has ended or its node is down: another one may be asked for a missing answer."""
+        """Handles the loss of the backend's task or node: an unanswered request may go to another backend."""
         if self._upstream is not None and not self._replay(ConnectionAbortedError()):
             self._upstream.expect_silence()
 
@@ -169,7 +169,7 @@ class ClientConnection(asyncio.Protocol):
         self._client.close()
 
     async def _open(self, backend: Backend) -> _UpstreamConnection:
-        """Raises OSError."""
+        """Connects to the backend. Raises OSError."""
         dialer = self._pool.dialer
         if dialer is None:
             loop = asyncio.get_running_loop()
@@ -304,7 +304,10 @@ class _UpstreamConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def expect_silence(self) -> None:
-        """What was received is still passed on; else the kernel would try for a quarter of an hour."""
+        """Shortens the TCP timeout for a backend that is gone.
+
+        What was received is still passed on. Without this, the kernel would retry for a quarter of an hour.
+        """
         with suppress(OSError):
             connection = self._transport.get_extra_info("socket")
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_MILLISECONDS)

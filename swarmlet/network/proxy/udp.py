@@ -184,7 +184,10 @@ class _Flow:
         self._forwarder.answer(data, self._client)
 
     def _refused(self) -> None:
-        """Usually by an ICMP error from the backend's host: nothing listens there."""
+        """Closes a flow that the backend has refused, and resends its recent datagrams.
+
+        The refusal is usually an ICMP error from the backend's host: nothing listens there.
+        """
         pool, tried, again = self._forwarder.pool, self._tried, None
         if self._is_transparent and pool.dialer is not None:
             # It may listen on IPv4 only: the same backend is next, without the client's address.

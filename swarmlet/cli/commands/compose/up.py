@@ -26,7 +26,10 @@ _RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 
 
 def deploy_project(options: GlobalOptions, application: Application, given: Mapping[str, Any]) -> None:
-    """`given` are the command's flags. Raises SwarmletError and CliError."""
+    """Deploys the Compose project as a stack.
+
+    `given` are the command's flags. Raises SwarmletError and CliError.
+    """
     origin = application.origin
     try:
         application.project.findings.check()

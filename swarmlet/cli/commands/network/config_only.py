@@ -15,17 +15,20 @@ T = TypeVar("T")
 
 
 def create_config_network(client: Client, spec: pb.NetworkSpec) -> pb.CreateNetworkResponse:
-    """Raises CliError."""
+    """Creates a config-only network on the node's engine. Raises CliError."""
     return client.once(client.local.CreateConfigNetwork, pb.CreateNetworkRequest(spec=spec))
 
 
 def remove_config_network(client: Client, network: pb.Network) -> None:
-    """Raises CliError."""
+    """Removes a config-only network from the node's engine. Raises CliError."""
     client.once(client.local.RemoveConfigNetwork, pb.RemoveNetworkRequest(network_id=network.id))
 
 
 def config_networks(client: Client, filters: Sequence[pb.Filter] = ()) -> Sequence[pb.Network]:
-    """None if the daemon or its engine cannot tell: the swarm's networks are shown all the same."""
+    """Lists the node's config-only networks.
+
+    Empty if the daemon or its engine cannot tell: the swarm's networks are shown all the same.
+    """
     from swarmlet.transport.ttrpc.blocking import CallFailed
 
     request = pb.ListConfigNetworksRequest(filters=filters)

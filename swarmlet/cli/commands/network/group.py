@@ -126,7 +126,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 
 
 def _pairs(texts: Iterable[str]) -> dict[str, str]:
-    """`KEY=VALUE` or `KEY`. Raises CliError for one without a key."""
+    """Parses `KEY=VALUE` or `KEY`. Raises CliError for one without a key."""
     found = {}
     for text in texts:
         key, _, value = text.partition("=")
@@ -139,7 +139,10 @@ def _pairs(texts: Iterable[str]) -> dict[str, str]:
 def _ipam_configs(
     subnets: Sequence[str], ranges: Sequence[str], gateways: Sequence[str], reserved: Mapping[str, str]
 ) -> list[pb.IPAMConfig]:
-    """Raises CliError for a range, gateway or reserved address without its subnet, or with two."""
+    """Groups the address flags by subnet.
+
+    Raises CliError for a range, gateway or reserved address without its subnet, or with two.
+    """
     subnets, ranges, gateways = map(_split, (subnets, ranges, gateways))
     if len(subnets) < len(ranges) or len(subnets) < len(gateways):
         raise CliError("every ip-range or gateway must have a corresponding subnet")
@@ -166,7 +169,7 @@ def _ipam_configs(
 
 
 def _split(texts: Iterable[str]) -> list[str]:
-    """One flag may have several addresses, separated by commas."""
+    """Returns all addresses: one flag may have several, separated by commas."""
     return [address for text in texts for address in text.split(",")]
 
 

@@ -259,7 +259,7 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
 
 
 def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] | None) -> Preview:
-    """Of the update that `edit` makes; without one, of a rollback."""
+    """Previews the update that `edit` makes; without one, a rollback."""
     from swarmlet.cli.stack_client import cluster_of, result_of
     from swarmlet.stack.preview import preview_rollback, preview_update
 

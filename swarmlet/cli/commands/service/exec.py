@@ -35,7 +35,7 @@ Request = pb.ExecRequest | pb.RunTaskRequest
 
 
 def _command_flags(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Those of both `exec` and `run`."""
+    """Adds the flags that `exec` and `run` share."""
     flags = (
         click.option(
             "-e", "--env", multiple=True, type=Flag("list", parse_env), help="Set environment variables"
@@ -147,7 +147,10 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
 
 
 def _rerun_warning(client: Client, reference: str) -> str:
-    """Empty unless the service, named as SERVICE or SERVICE.SLOT, has a task that writes to a volume."""
+    """Returns a warning against running a second writer.
+
+    Empty unless the service, named as SERVICE or SERVICE.SLOT, has a task that writes to a volume.
+    """
     for name in (reference, reference.rpartition(".")[0] or reference):
         # The call itself reports a reference that is wrong.
         with suppress(CliError):

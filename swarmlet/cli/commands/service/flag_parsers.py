@@ -26,7 +26,7 @@ _HOST_GATEWAY = "host-gateway"
 
 
 def parse_mount(text: str) -> pb.Mount:
-    """`type=volume|bind|tmpfs,source=...,target=...` and the options of each type."""
+    """Parses `type=volume|bind|tmpfs,source=...,target=...` and the options of each type."""
     mount = pb.Mount(type=pb.MOUNT_TYPE_VOLUME)
     for field in parse_fields(text.strip()):
         _take_mount_field(mount, field)
@@ -150,7 +150,7 @@ def _check_read_only(mount: pb.Mount) -> None:
 
 
 def parse_network(text: str) -> pb.NetworkAttachmentConfig:
-    """`NAME` or `name=NAME,alias=ALIAS,driver-opt=KEY=VALUE`."""
+    """Parses `NAME` or `name=NAME,alias=ALIAS,driver-opt=KEY=VALUE`."""
     if not LONG_SYNTAX.search(text):
         return pb.NetworkAttachmentConfig(target=text)
     network = pb.NetworkAttachmentConfig()
@@ -173,7 +173,7 @@ def parse_network(text: str) -> pb.NetworkAttachmentConfig:
 
 
 def parse_secret(text: str) -> pb.SecretReference:
-    """`NAME` or `source=NAME,target=FILE,uid=0,gid=0,mode=0444,env=VARIABLE`; `env` can be repeated."""
+    """Parses `NAME` or `source=NAME,target=FILE,uid=0,gid=0,mode=0444,env=VARIABLE`; `env` can repeat."""
     fields = parse_fields(text)
     variables = [field for field in fields if field.lower().startswith("env=")]
     name, file = _file_reference([field for field in fields if field not in variables], "secret")
@@ -181,7 +181,7 @@ def parse_secret(text: str) -> pb.SecretReference:
 
 
 def parse_config(text: str) -> pb.ConfigReference:
-    """`NAME` or `source=NAME,target=/FILE,uid=0,gid=0,mode=0444`."""
+    """Parses `NAME` or `source=NAME,target=/FILE,uid=0,gid=0,mode=0444`."""
     name, file = _file_reference(parse_fields(text), "config")
     return pb.ConfigReference(config_name=name, file=file)
 
@@ -223,7 +223,7 @@ def _file_mode(text: str) -> int:
 
 
 def parse_ulimit(text: str) -> pb.Ulimit:
-    """`nofile=1024` or `nofile=1024:2048` (soft:hard); -1 is no limit."""
+    """Parses `nofile=1024` or `nofile=1024:2048` (soft:hard); -1 is no limit."""
     name, equals, values = text.partition("=")
     soft, colon, hard = values.partition(":")
     if not equals or not name:
@@ -258,7 +258,7 @@ def parse_generic_resource(text: str) -> pb.GenericResource:
 
 
 def parse_extra_host(text: str) -> str:
-    """`HOST:IP` as a line of /etc/hosts: "IP HOST"."""
+    """Converts `HOST:IP` to a line of /etc/hosts: "IP HOST"."""
     host, separator, address = (
         re.split(r"([:=])", text, maxsplit=1) if re.search("[:=]", text) else (text, "", "")
     )
@@ -280,7 +280,7 @@ def parse_ip(text: str) -> str:
 
 
 def parse_autoscale(text: str) -> pb.Autoscale:
-    """`min=2,max=10,cpu=70[,interval=15s][,window=5m]`; `off` gives a maximum of 0, which turns it off."""
+    """Parses `min=2,max=10,cpu=70[,interval=15s][,window=5m]`; `off` gives a maximum of 0, meaning off."""
     if text.lower() == "off":
         return pb.Autoscale()
     fields = dict(field.partition("=")[::2] for field in text.split(","))

@@ -57,7 +57,7 @@ def parse_words(text: str) -> list[str]:
 
 
 def parse_env(text: str) -> str:
-    """NAME=VALUE; a name alone gets its value from this environment, if it has one."""
+    """Parses NAME=VALUE; a name alone gets its value from this environment, if it has one."""
     name, equals, _ = text.partition("=")
     if not name:
         raise ValueError(f"invalid environment variable: {text}")

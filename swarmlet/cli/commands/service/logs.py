@@ -82,7 +82,7 @@ def stack_logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -
 
 
 def log_options(given: Mapping[str, Any]) -> pb.LogOptions:
-    """Raises CliError for an invalid --tail or --since."""
+    """Builds the log options from the flags. Raises CliError for an invalid --tail or --since."""
     tail, since = given["tail"], given["since"]
     options = pb.LogOptions(
         follow=given["follow"], stdout=True, stderr=True, tail=ALL_LINES, details=given["details"]

@@ -16,7 +16,7 @@ from swarmlet.cli.values import parse_fields
 
 
 def parse_gpus(text: str) -> list[pb.DeviceRequest]:
-    """`all`, a number, or fields such as `"device=0,1",capabilities=utility`; `none` takes them away."""
+    """Parses `all`, a number, or fields such as `"device=0,1",capabilities=utility`; `none` gives none."""
     if text == "none":
         return []
     request = pb.DeviceRequest(capabilities=["gpu"])
@@ -59,7 +59,7 @@ def parse_credential_spec(text: str) -> pb.CredentialSpec:
 
 
 def set_privileges(container: pb.ContainerSpec, given: Mapping[str, Any]) -> None:
-    """Raises CliError for an unknown security option."""
+    """Applies the privilege flags. Raises CliError for an unknown security option."""
     if given["privileged"] is not None:
         container.privileges.privileged = given["privileged"]
     if given["gpus"] is not None:

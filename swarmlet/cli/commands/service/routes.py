@@ -39,12 +39,15 @@ def parse_added(text: str) -> pb.Route:
 
 
 def parse_removed(text: str) -> pb.Route:
-    """Without a port, its target port is 0."""
+    """Parses a route to remove. Without a port, its target port is 0."""
     return _parsed(text, needs_port=False)
 
 
 def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed: Iterable[pb.Route]) -> None:
-    """An added route replaces the one with its name and path. Raises CliError for one that is not there."""
+    """Adds and removes routes.
+
+    An added route replaces the one with its name and path. Raises CliError for one that is not there.
+    """
     before = {route_name(route): route for route in endpoint.routes}
     routes = dict(before)
     for route in removed:
@@ -60,7 +63,10 @@ def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed:
 
 
 def update_proxies(config: pb.RouterConfig, added: Iterable[str], removed: Iterable[str]) -> None:
-    """Raises CliError for a malformed range, and for a removed one that is not there."""
+    """Adds and removes trusted proxies.
+
+    Raises CliError for a malformed range, and for a removed one that is not there.
+    """
     try:
         before, new, gone = (set(canonical_ranges(each)) for each in (config.trusted_proxies, added, removed))
     except InvalidArgument as error:
@@ -78,7 +84,7 @@ def require_options_level(client: Client, routes: Iterable[pb.Route]) -> None:
 
 
 def require_level(cluster: pb.Cluster, what: str) -> None:
-    """Raises CliError, which an older leader would not: it does not know the setting."""
+    """Raises CliError if the feature level is too low. An older leader would not: it lacks the setting."""
     try:
         require_feature(what, ROUTE_OPTIONS_LEVEL, cluster.feature_level)
     except FailedPrecondition as error:

@@ -85,7 +85,7 @@ _SCHEDULE = {
 
 
 def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
-    """Raises CliError for flags that contradict each other."""
+    """Builds a new service's spec from the flags. Raises CliError for flags that contradict each other."""
     spec = pb.ServiceSpec(name=given["name"] or "", mode=_mode(given))
     set_schedule(spec.mode, given)
     spec.labels.update(key_values(given["label"]))
@@ -267,7 +267,7 @@ def set_restart(task: pb.TaskSpec, given: Given) -> None:
 
 
 def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
-    """How updates and rollbacks go. Raises CliError for a job."""
+    """Applies the update, rollback, canary and pre-start flags. Raises CliError for a job's rollout flags."""
     for prefix, config in (("update", spec.update_config), ("rollback", spec.rollback_config)):
         fields = {f"{prefix}_{flag}": name for flag, name in _ROLLOUT.items()}
         if not _are_given(given, fields):
@@ -306,7 +306,7 @@ def set_log_driver(task: pb.TaskSpec, given: Given) -> None:
 
 
 def key_values(entries: Iterable[str]) -> dict[str, str]:
-    """`KEY=VALUE` or `KEY` alone, which has an empty value."""
+    """Parses `KEY=VALUE` or `KEY` alone, which has an empty value."""
     return {key: value for key, _, value in (entry.partition("=") for entry in entries)}
 
 

@@ -152,7 +152,7 @@ def _update_keyed(
 
 
 def _update_files(field: MutableSequence[Any], given: Given, name: str) -> None:
-    """Secrets or configs: removed by name, but one of them may be in several files."""
+    """Adds and removes secrets or configs. They are removed by name; one may be in several files."""
     if not _touched(given, name):
         return
     name_of = attrgetter(f"{name}_name")
@@ -167,7 +167,10 @@ def _update_set(field: MutableSequence[str], given: Given, name: str) -> None:
 
 
 def _update_hosts(container: pb.ContainerSpec, given: Given) -> None:
-    """Entries are "IP HOST [ALIAS...]"; a removal names a host, or a host and its address."""
+    """Adds and removes host entries.
+
+    Entries are "IP HOST [ALIAS...]"; a removal names a host, or a host and its address.
+    """
     if not _touched(given, "host"):
         return
     removals = [entry.partition(":")[::2] for entry in given["host_rm"]]
@@ -181,7 +184,10 @@ def _update_hosts(container: pb.ContainerSpec, given: Given) -> None:
 
 
 def _update_capabilities(container: pb.ContainerSpec, given: Given) -> None:
-    """Adding what was dropped only undoes the drop, and the other way round; adding wins."""
+    """Applies --cap-add and --cap-drop.
+
+    Adding what was dropped only undoes the drop, and the other way round; adding wins.
+    """
     if not (given["cap_add"] or given["cap_drop"]):
         return
     adding, dropping = capabilities(given["cap_add"]), capabilities(given["cap_drop"])
@@ -226,7 +232,7 @@ def _update_placement(task: pb.TaskSpec, given: Given) -> None:
 
 
 def _compact(constraint: str) -> str:
-    """`node.role == worker` is written with and without blanks."""
+    """Normalizes a constraint: `node.role == worker` is written with and without spaces."""
     return re.sub(r"\s*([=!]=)\s*", r"\1", constraint.strip())
 
 
@@ -257,7 +263,10 @@ def _update_mode(mode: pb.ServiceMode, given: Given) -> None:
 
 
 def set_replicas(mode: pb.ServiceMode, replicas: int, refusal: str) -> None:
-    """Raises CliError with `refusal` for a service without a number of tasks."""
+    """Sets the number of replicas, or a job's completions.
+
+    Raises CliError with `refusal` for a service without a number of tasks.
+    """
     kind = mode.WhichOneof("mode")
     if kind == "replicated":
         mode.replicated.replicas = replicas
@@ -315,7 +324,7 @@ class PortSelector(NamedTuple):
 
 
 def parse_named_ports(text: str) -> PortSelector:
-    """Takes the same forms as `parse_port`."""
+    """Parses a selector of ports, in the same forms as `parse_port`."""
     fields = parse_fields(text) if LONG_SYNTAX.search(text) else ()
     return PortSelector(text, parse_port(text), any(field.lower().startswith("mode=") for field in fields))
 

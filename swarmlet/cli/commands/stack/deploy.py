@@ -30,9 +30,10 @@ RESOLUTIONS = ("always", "changed", "never")
 def deploy_stack(
     client: Client, stack: Stack, given: Mapping[str, Any], claims: Mapping[str, pb.Node] | None = None
 ) -> None:
-    """`given` are the command's flags; `claims` the nodes of new volumes, by their names.
+    """Plans and deploys the stack.
 
-    Raises SwarmletError, and CliError for services that do not run.
+    `given` are the command's flags; `claims` the nodes of new volumes, by their names. Raises SwarmletError,
+    and CliError for services that do not run.
     """
     built = build_images(client, stack, given) if stack.builds else set()
     cluster = cluster_of(client)

@@ -54,7 +54,10 @@ def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) 
 
 
 def _check_data_path(client: Client, of_docker: str) -> None:
-    """A node gets its data path when it enters a swarm, which is before the import."""
+    """Warns if Docker's node had a data path address that this one lacks.
+
+    A node gets its data path when it enters a swarm, which is before the import.
+    """
     if not of_docker:
         return
     info = client.read(client.local.Info, pb.SwarmInfoRequest())
@@ -67,7 +70,7 @@ def _check_data_path(client: Client, of_docker: str) -> None:
 
 
 def _check_secrets(found: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
-    """Called before anything is created. Raises CliError that names all missing secrets."""
+    """Raises CliError that names all missing secrets. Called before anything is created."""
     used = {s.secret_name for each in found.services for s in each.task_template.container_spec.secrets}
     if absent := sorted(used - {secret.spec.name for secret in current}):
         raise CliError(
@@ -77,7 +80,10 @@ def _check_secrets(found: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
 
 
 def read(text: str) -> ImportedSpecs:
-    """Raises CliError for text that is not the output of `docker inspect`, or is incomplete."""
+    """Parses Docker's objects into specs.
+
+    Raises CliError for text that is not the output of `docker inspect`, or is incomplete.
+    """
     found = ImportedSpecs()
     try:
         objects = list(_objects(text))

@@ -456,7 +456,7 @@ def _router_login(given: dict[str, Any]) -> bytes:
 
 
 def _notify_url(text: str | None) -> str | None:
-    """Empty for none; None if it stays as it is."""
+    """Returns the URL of --notify, from stdin for "-"; empty for "off"; None if it stays as it is."""
     if text == "-":
         text = sys.stdin.readline().strip()
     if text == "":

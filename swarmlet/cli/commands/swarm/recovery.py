@@ -48,7 +48,10 @@ class Settings(NamedTuple):
 def recover(
     options: GlobalOptions, hosts: Sequence[Host], repository: Repository, settings: Settings
 ) -> None:
-    """Raises CliError, at the end also with all that was not brought back."""
+    """Restores a swarm on the hosts from a backup repository.
+
+    Raises CliError, at the end also with all that was not brought back.
+    """
     fail_with(failures_of(Host.check, hosts))
     if twice := [name for name, count in Counter(host.hostname for host in hosts).items() if count > 1]:
         raise CliError(

@@ -60,7 +60,7 @@ def events(
 
 
 def _line(event: pb.Event) -> str:
-    """As `docker events` prints one, in local time."""
+    """Formats the event as `docker events` does, in local time."""
     attributes = ", ".join(f"{name}={value}" for name, value in sorted(event.attributes.items()))
     actor = f"{event.actor_id} ({attributes})" if attributes else event.actor_id
     at = datetime.fromtimestamp(event.time.seconds, UTC).astimezone()

@@ -91,7 +91,7 @@ def backup(
 
 
 def _fetch(client: Client) -> tuple[pb.BackupHeader, bytes, list[str]]:
-    """Header, state and warnings, streamed from the daemon."""
+    """Streams a backup from the daemon; returns its header, state and warnings."""
     from swarmlet.transport.ttrpc.blocking import CallFailed
 
     header, state = pb.BackupHeader(), bytearray()

@@ -79,7 +79,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
 
 
 def _sizes(client: Client) -> dict[tuple[str, str], int]:
-    """By node id and volume name; none of nodes that do not answer."""
+    """Returns volume sizes by node id and volume name, without those of nodes that do not answer."""
     request = pb.DiskUsageRequest(verbose=True)
     return {
         (response.node_id, item.name): item.size_bytes
