@@ -28,7 +28,7 @@ async def pipe_dump(worker: Worker, source: pb.ExecCall, restic: Execution) -> N
 
 
 async def _copy(command: Execution, restic: Execution) -> bytes:
-    """Returns the last frame."""
+    """Streams the command's output to restic, and returns the last frame."""
     pending, errors, is_empty = bytearray(), b"", True
     while (output := await command.read()) is not None:
         stream, data = output

@@ -195,7 +195,7 @@ class TaskMachine:
             raise
 
     async def _ports_open_in_time(self) -> bool:
-        """Returns True, or raises PortsClosed."""
+        """Waits for the routed ports to open. Returns True, or raises PortsClosed."""
         seconds = routed_ports.timeout_of(self.task)
         try:
             await asyncio.wait_for(self._until_ports_open(), seconds)

@@ -29,9 +29,10 @@ from swarmlet.registry.reference import with_tag
 
 
 def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[str]:
-    """Returns the names of the services that got an image. Raises CliError.
+    """Builds the stack's images, and pushes them.
 
-    A dry run builds, since only that tells whether a service would change, but pushes nothing.
+    Returns the names of the services that got an image. Raises CliError. A dry run builds, since only that
+    tells whether a service would change, but pushes nothing.
     """
     platforms = node_platforms(client)
     images = {key: with_tag(stack.services[key].labels[IMAGE_LABEL]) for key in stack.builds}

@@ -215,7 +215,7 @@ class Client:
                     raise
 
     def remove(self, kind: type[Message], object_id: str, **fields: bool) -> Any:
-        """Returns the response. Raises CliError."""
+        """Removes an object, and returns the response. Raises CliError."""
         name = kind.DESCRIPTOR.name
         return self._send_request(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
 

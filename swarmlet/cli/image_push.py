@@ -101,7 +101,7 @@ def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
 def push(
     client: Client, label: str, spec: pb.PushedImageSpec, variants: Sequence[Variant], display: Display
 ) -> None:
-    """Returns once each variant is on its nodes; `label` names it in the progress. Raises CliError."""
+    """Pushes each variant to its nodes; `label` names it in the progress. Raises CliError."""
     try:
         for variant in variants:
             line = label if len(variants) == 1 else f"{label} ({variant.platform})"

@@ -67,7 +67,10 @@ async def preview(request: web.Request) -> web.Response:
 
 
 async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, worker: Worker) -> list[str]:
-    """Returns warnings. Raises SwarmletError: before any change, unless a dependency does not come up."""
+    """Deploys the edited stack, and returns warnings.
+
+    Raises SwarmletError: before any change, unless a dependency does not come up.
+    """
     plan, _, warnings = await _plan(body, node, worker)
     async with PageProgress(control, plan.stack.name) as progress:
         progress.warnings += warnings

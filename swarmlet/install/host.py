@@ -74,7 +74,7 @@ def settings() -> dict[str, str]:
 
 
 def run(*command: str) -> str:
-    """Returns the command's output. Raises FailedPrecondition with its errors if it fails."""
+    """Runs the command, and returns its output. Raises FailedPrecondition with its errors if it fails."""
     try:
         # Without the user's environment: an init script would pass DOCKER_HOST and the like to the daemon.
         done = subprocess.run(

@@ -26,7 +26,7 @@ _TMP = Path("/tmp")
 
 
 def enter(host: Path, root: Path, environment: Path) -> None:
-    """Returns in the new root. Raises OSError."""
+    """Mounts the host's root file system, and changes into it. Raises OSError."""
     for name in ("root", "changes", "work"):
         (host / name).mkdir(exist_ok=True)
     # Relative names need no quoting in the options of a mount, whatever the directories are called.

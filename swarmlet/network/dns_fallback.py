@@ -35,7 +35,10 @@ async def stand_in(
     is_relieved: Callable[[], bool],
     answers: Callable[[], None] = lambda: None,
 ) -> None:
-    """Returns when a daemon has taken over, or no container is left. Calls `answers` once names resolve."""
+    """Answers containers' DNS queries until a daemon has taken over, or no container is left.
+
+    Calls `answers` once names resolve.
+    """
     known = Attachments(attachments)
     await asyncio.to_thread(known.load)
     rng = random.SystemRandom()

@@ -119,7 +119,7 @@ class Sandbox:
         return self._beginnings > 0
 
     async def open(self) -> None:
-        """Returns when the namespace exists and names are answered in it.
+        """Waits for the namespace to exist, and starts answering DNS queries in it.
 
         Raises NotFound when it does not appear, FailedPrecondition or OSError when the kernel refuses.
         """

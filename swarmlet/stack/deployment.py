@@ -143,7 +143,7 @@ class Deployment:
             return await self._cluster(f"create_{kind}", spec=spec, **fields)
 
     async def _store(self, change: PayloadChange) -> str:
-        """Returns the id that the secret or config has now."""
+        """Creates or updates the secret or config, and returns the id that it has now."""
         kind, spec, current = change.kind, deepcopy(change.spec), change.current
         if current is None:
             return str(getattr(await self._create(kind, spec), f"{kind}_id"))

@@ -40,7 +40,7 @@ class Dialer:
     async def __call__(
         self, peer: str, address: str, protocol: Callable[[], asyncio.Protocol]
     ) -> asyncio.BaseTransport:
-        """Returns once the manager `peer`, and nobody else, answers at `address` (its cluster port's).
+        """Connects to the manager `peer`, and nobody else, at `address` (its cluster port's).
 
         `peer` may be `ca.root.MANAGER_NAME`, where any manager will do.
 

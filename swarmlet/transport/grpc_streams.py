@@ -21,7 +21,7 @@ _FAILED_WRITE = "Internal error from Core"
 
 @asynccontextmanager
 async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[None, None]:
-    """Writes them beside the block; at its end the call is over, done or not."""
+    """Writes the messages in the background; at the block's end the call is over, done or not."""
     async with in_background(call, _write_all(call, messages)):
         yield
 

@@ -200,7 +200,9 @@ class Routers:
             self._notify()
 
     async def _recover_credentials(self, router: _Router) -> None:
-        """Reads them from the router's file, for a daemon that has had no leader yet; or waits for one."""
+        """Reads the credentials from the router's file, for a daemon that has had no leader yet; or waits for
+        one.
+        """
         try:
             found = await asyncio.to_thread(_read_credentials, router.task, self._table)
         except (OSError, ValueError, LookupError) as error:

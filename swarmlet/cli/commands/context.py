@@ -84,7 +84,7 @@ def use(args: tuple[str, ...]) -> None:
 
 
 def select(name: str) -> None:
-    """Makes it the current context, and says so. Raises CliError."""
+    """Makes the context the current one, and says so. Raises CliError."""
     with user_errors():
         contexts.select(name)
     click.echo(f'Current context is now "{name}"', err=True)

@@ -28,7 +28,7 @@ state_dir_flag = click.option(
 
 
 def _import_structlog() -> None:
-    """Imports it without rich and pygments, whose tracebacks would show the values of variables."""
+    """Imports structlog without rich and pygments, whose tracebacks would show the values of variables."""
     sys.modules["rich"] = None  # type: ignore[assignment]
     try:
         import structlog  # noqa: F401

@@ -108,7 +108,10 @@ def _execute(make_plan: Callable[[], Plan], *, dry_run: bool) -> None:
 
 
 def _daemon_flags() -> DaemonFlags:
-    """Reads them as the daemon will, and so refuses what it would. Raises FailedPrecondition or CliError."""
+    """Reads the daemon's flags as the daemon will, and so refuses what it would.
+
+    Raises FailedPrecondition or CliError.
+    """
     from swarmlet.cli.commands.daemon import daemon
     from swarmlet.install.host import GROUP, SETTINGS, DaemonFlags, settings
 

@@ -59,10 +59,10 @@ class HostFinder:
         raise CliError("\n".join([*failures, advice]))
 
     def destinations_of(self, node: pb.Node) -> list[str]:
-        """Returns the likeliest first: a failed login may ask for a password, or get the user banned.
+        """Returns the node's ssh destinations, the likeliest first.
 
-        The label has the login of whoever added the node, who may be somebody else, and perhaps a name that
-        only their ssh configuration knows.
+        A failed login may ask for a password, or get the user banned. The label has the login of whoever
+        added the node, who may be somebody else, and perhaps a name that only their ssh configuration knows.
         """
         label = node.spec.labels.get(SSH_LABEL, "")
         if self._client.remote is None:

@@ -38,7 +38,10 @@ Response = TypeVar("Response")
 def init_swarm(
     options: GlobalOptions, host: Host, request: pb.SwarmInitRequest, *, name: str, kernel_settings: bool
 ) -> tuple[Client, str]:
-    """Returns a client of the new manager, and the name of its context. Raises CliError."""
+    """Creates a swarm on the host.
+
+    Returns a client of the new manager, and the name of its context. Raises CliError.
+    """
     url = host.destination.url
     name, before = _context_for(host, name)
     host.check()
@@ -255,7 +258,7 @@ def _enroll(
     role: str,
     former: Sequence[pb.Node],
 ) -> pb.Node:
-    """Returns the ready node of an installed host."""
+    """Joins an installed host to the swarm, and returns its node once that is ready."""
     request = deepcopy(request)
     with host.step("demote the former node"):
         for each in former:
@@ -271,7 +274,10 @@ def _enroll(
 
 
 def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinRequest) -> str:
-    """Returns the node's id. The token travels on ssh's standard input, like every request."""
+    """Joins the swarm, and returns the node's id.
+
+    The token travels on ssh's standard input, like every request.
+    """
     tokens = manager.get(pb.Cluster).join_tokens
     request.token = tokens.manager if role == "manager" else tokens.worker
     request.remote_address = manager.get(pb.Node, "self").manager_status.addr

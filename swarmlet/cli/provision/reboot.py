@@ -89,7 +89,7 @@ def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence
 
 
 def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
-    """Returns when the host has booted again. Raises StepFailed."""
+    """Reboots the host, and waits until it is back. Raises StepFailed."""
     with host.step("reboot"):
         boot = _old_boot(node)
         if not boot:

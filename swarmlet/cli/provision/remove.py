@@ -77,7 +77,7 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
 
 
 def _find_targets(client: Client, finder: HostFinder, references: Sequence[str]) -> list[_Target]:
-    """Returns each only once. Raises CliError with all failures."""
+    """Resolves the references to nodes and hosts, without duplicates. Raises CliError with all failures."""
     targets: dict[str, _Target] = {}
 
     def find(reference: str) -> None:
@@ -240,7 +240,7 @@ def _save_context(options: GlobalOptions, urls: Sequence[str]) -> None:
 
 
 def _demote(client: Client, node: pb.Node, settings: Settings) -> None:
-    """Returns when the node has no vote. Raises CliError."""
+    """Demotes the node, and waits until it has no vote. Raises CliError."""
 
     def edit(found: pb.Node) -> None:
         found.spec.role = pb.NODE_ROLE_WORKER

@@ -63,13 +63,13 @@ def check_distinct(former: Iterable[Sequence[pb.Node]]) -> None:
 
 
 def role_of(former: Sequence[pb.Node]) -> str:
-    """Returns "manager" if one of them was a manager, else nothing."""
+    """Returns "manager" if one of the former nodes was a manager, else empty."""
     roles = (node.spec.labels.get(_REPLACED_LABEL) or word_of(pb.NodeRole, node.spec.role) for node in former)
     return "manager" if "manager" in roles else ""
 
 
 def labels_of(former: Sequence[pb.Node]) -> dict[str, str]:
-    """Returns the user's labels of the newest one."""
+    """Returns the user's labels of the newest former node."""
     labels = former[-1].spec.labels if former else {}
     return {key: value for key, value in labels.items() if not key.startswith(_OWN_LABELS)}
 

@@ -85,7 +85,7 @@ class Repository:
         return chosen
 
     def _restic(self, host: Host, arguments: Sequence[str], timeout_seconds: int) -> bytes:
-        """Returns restic's output. The credentials travel on ssh's standard input."""
+        """Runs restic on the host, and returns its output. The credentials travel on ssh's standard input."""
         run = [
             "docker",
             "run",

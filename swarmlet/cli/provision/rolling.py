@@ -157,7 +157,7 @@ def is_begun(node: pb.Node) -> bool:
 
 
 def why_not_empty(client: Client, node_id: str) -> str:
-    """Returns nothing if all of the node's tasks but the router have ended."""
+    """Returns why the node is not drained yet; empty if all of its tasks but the router have ended."""
     tasks = client.find(pb.Task, pb.Filter(key="node", values=[node_id]))
     count = sum(is_occupying(task) and not is_router(task) for task in tasks)
     return f"{count} of its tasks have not ended" if count else ""

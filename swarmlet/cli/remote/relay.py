@@ -23,7 +23,10 @@ _READ_BYTES = 1 << 18
 
 
 def relay(path: str = "") -> int:
-    """Returns the exit status when the daemon closes the connection; ends the process when the input ends."""
+    """Relays stdin and stdout to the daemon's socket.
+
+    Returns the exit status when the daemon closes the connection; ends the process when the input ends.
+    """
     path = path or _default_socket()
     daemon = socket(AF_UNIX)
     try:

@@ -128,7 +128,10 @@ def _is_word(text: str, punctuation: str) -> bool:
 
 
 def _control_directory() -> str:
-    """Creates it if needed. Raises OSError if others have access: they could use the connections."""
+    """Returns the directory of ssh's control sockets, creating it if needed.
+
+    Raises OSError if others have access: they could use the connections.
+    """
     parent = os.environ.get("XDG_RUNTIME_DIR", "")
     if not 0 < len(parent) <= _RUNTIME_DIRECTORY_LENGTH_MAX or not os.access(parent, os.W_OK):
         parent = "/tmp"

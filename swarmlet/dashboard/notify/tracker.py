@@ -72,7 +72,7 @@ class Tracker:
 
 
 def _open(entry: pb.NotifiedProblem, problem: Problem, now: float) -> bool:
-    """Returns whether the problem is news."""
+    """Records a present problem in its entry. Returns whether that is news."""
     if entry.is_resolved and entry.is_pending:
         # Nobody has heard that it was over.
         entry.is_resolved = entry.is_pending = False

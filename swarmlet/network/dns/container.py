@@ -98,7 +98,7 @@ class ContainerNames:
             listener.clear()
 
     def repair(self) -> bool:
-        """Returns whether there was something to repair."""
+        """Repairs the DNS redirect rules. Returns whether there was something to repair."""
         return sum(listener.repair() for listener in self._listeners) > 0
 
 

@@ -231,7 +231,10 @@ def _tasks_with_ipv6(table: EndpointTable) -> frozenset[IPv4Address]:
 
 
 def _settle_namespace(own: IPv4Address, tasks: frozenset[IPv4Address]) -> bool:
-    """Returns whether the ingress network can carry IPv6 here. Runs in the namespace's thread."""
+    """Sets up IPv6 in the ingress namespace.
+
+    Returns whether the ingress network can carry IPv6 here. Runs in the namespace's thread.
+    """
     with RouteSocket() as kernel:
         link = find_link(kernel, name=INGRESS_INSIDE)
         if link is None or link.mtu < IPV6_MTU_MIN or not _ADDRESSES.exists():

@@ -201,7 +201,7 @@ class NftablesReturns:
         self._table = RuleTable[IPv4Address, IPv4Address](RETURNS_TABLE, return_elements)
 
     def write(self, end: TaskEnd, nodes: Collection[IPv4Address], *, verify: bool = False) -> int:
-        """Returns how much other programs had changed. Raises BalancerFailed."""
+        """Writes the rules. Returns how much other programs had changed. Raises BalancerFailed."""
         return self._table.write(return_rules(end), {node: node for node in nodes}, verify=verify)
 
 
@@ -321,7 +321,7 @@ def _seen() -> frozenset[bytes]:
 
 
 def write_setting(setting: Path, value: str) -> int:
-    """Returns 1 if it had another value."""
+    """Writes a sysctl. Returns 1 if it had another value, else 0."""
     try:
         if setting.read_text().strip() == value:
             return 0

@@ -124,7 +124,7 @@ class Nft:
         return objects
 
     def _execute(self, commands: str, *, flags: int) -> tuple[bytes, str | None]:
-        """Returns the output, and the error if the commands failed.
+        """Runs the commands. Returns the output, and the error if they failed.
 
         No context is kept: each holds 128 KiB, half a MiB of cache for each table, and a socket that keeps
         the network namespace alive. Every container would have two.

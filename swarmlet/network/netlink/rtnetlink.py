@@ -187,7 +187,7 @@ class RouteSocket:
         return found, whole
 
     def _send(self, changes: Sequence[Change]) -> dict[int, Change]:
-        """Returns them by sequence number."""
+        """Sends the changes, and returns them by sequence number."""
         sent = {next(self._sequence) & 0xFFFFFFFF: change for change in changes}
         self._netlink.send(b"".join(_request(change, sequence) for sequence, change in sent.items()))
         return sent

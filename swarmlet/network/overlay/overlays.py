@@ -271,7 +271,7 @@ class Overlays:
         return VxlanSettings(spec.vni, ENCRYPTED_DATA_PATH_PORT, proxy=True, local=local)
 
     async def _remove_unwanted(self, specs: Iterable[OverlaySpec], failures: list[OverlayFailed]) -> int:
-        """Returns how many were removed."""
+        """Removes the networks that are no longer desired, and returns how many."""
         desired = {spec.network_id: spec for spec in specs}
         gone = 0
         for network_id, network in list(self._networks.items()):

@@ -111,7 +111,7 @@ class AddressBook:
         return address
 
     async def claim(self, network_id: str, address: str) -> None:
-        """Returns when the node holds the address. Raises as `choose`."""
+        """Acquires the address for this node. Raises as `choose`."""
         if address in self._held(network_id, fixed=True):
             self._offer(network_id, address)
         else:

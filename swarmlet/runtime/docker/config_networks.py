@@ -36,7 +36,7 @@ async def list_config_networks(engine: Engine) -> list[pb.Network]:
 
 
 async def create_config_network(engine: Engine, spec: pb.NetworkSpec) -> str:
-    """Returns its id. Raises AlreadyExists."""
+    """Creates a config-only network, and returns its id. Raises AlreadyExists."""
     if any(each["Name"] == spec.name for each in await engine.call(APIClient.networks)):
         raise AlreadyExists(f"network with name {spec.name} already exists")
     shown = network_resource(pb.Network(spec=spec))

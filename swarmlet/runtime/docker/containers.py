@@ -272,7 +272,10 @@ class Containers:
             unseen = await self._refresh_states(unseen)
 
     async def _refresh_states(self, containers: Sequence[Container]) -> list[Container]:
-        """Updates their state. Returns those that the engine cannot inspect now; that may be just one."""
+        """Inspects the containers anew.
+
+        Returns those that the engine cannot inspect now; that may be just one.
+        """
 
         async def refresh_one(container: Container) -> str:
             try:

@@ -38,7 +38,7 @@ async def _hide(address: str, path: Path) -> None:
 
 
 def _comment_out(address: str, path: Path) -> bool:
-    """Returns whether the file had the address."""
+    """Comments out the address in the hosts file. Returns whether the file had it."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except OSError:

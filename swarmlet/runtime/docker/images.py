@@ -56,7 +56,7 @@ class Images:
         self._pulls: dict[tuple[str, bytes], _Pulls] = {}
 
     async def provide(self, image: str, auth: bytes, progress: Callable[[str], None]) -> None:
-        """Returns when the engine has the image; `progress` is called during a pull.
+        """Makes sure that the engine has the image; `progress` is called during a pull.
 
         Raises TaskRejected when the engine cannot get the image, and EngineUnavailable.
         """

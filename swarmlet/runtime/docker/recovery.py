@@ -98,7 +98,7 @@ class NetworkRecovery:
                     await self._is_due.wait()
 
     async def _restore_guests(self) -> bool:
-        """Returns False if one is to be tried again."""
+        """Restarts standalone containers that the engine could not. Returns False if one is to be retried."""
         engine_ids = await self._networks.offered_ids()
         if not engine_ids:
             return True

@@ -54,10 +54,10 @@ class HealthCheck:
 async def monitor_health(
     check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: ContainerState
 ) -> None:
-    """Returns once the task is unhealthy; it is not probed again, because it will be stopped.
+    """Probes the task until it is unhealthy; it is not probed again, because it will be stopped.
 
-    `probe` is given the timeout in seconds and returns whether the task answered well in time.
-    Failures within the start period do not count until the first success.
+    `probe` is given the timeout in seconds and returns whether the task answered well in time. Failures
+    within the start period do not count until the first success.
     """
     loop = asyncio.get_running_loop()
     started = loop.time()

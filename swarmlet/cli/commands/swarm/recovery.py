@@ -156,7 +156,10 @@ def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, 
 
 
 def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None) -> list[str]:
-    """Returns what could not be restored. Raises CliError if that must keep all services from starting."""
+    """Restores the volumes.
+
+    Returns what could not be restored. Raises CliError if that must keep all services from starting.
+    """
     missing = []
     successors = {node_id: host.hostname for host in recovery.hosts for node_id in host.replaces}
     for copy in recovery.copies if recovery.holds_tasks else ():
