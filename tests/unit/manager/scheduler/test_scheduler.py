@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.manager.scheduler.filters import Pipeline
 from swarmlet.manager.scheduler.node_set import NodeSet
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.store.store import Store
@@ -75,6 +76,17 @@ def test_a_burst_is_spread_evenly_in_one_pass() -> None:
 
     assert set(placed(store, service).values()) == {10}
     assert len(placed(store, service)) == 10
+
+
+def test_filters_see_only_the_nodes_that_rank_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes, service = [a_node(f"n{i}") for i in range(100)], a_service()
+    seen, passes = [], Pipeline.passes
+    monkeypatch.setattr(Pipeline, "passes", lambda *arguments: seen.append(arguments) or passes(*arguments))
+
+    store = schedule(*nodes, service, *(a_waiting_task(service, i) for i in (1, 2)))
+
+    assert len(placed(store, service)) == 2
+    assert len(seen) < 10
 
 
 def test_the_same_state_is_always_scheduled_in_the_same_way() -> None:
