@@ -4,8 +4,10 @@ from contextlib import suppress
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.cli.migration import move
 from swarmlet.cli.migration.importer import awaited_hosts
+from swarmlet.cli.provision import enroll
 from tests.unit.cli.migration.docker import (
     Docker,
     a_docker_node,
@@ -62,6 +64,43 @@ def test_all_hosts_move_wherever_the_commands_are_interrupted(servers, docker, c
     assert servers.cluster.view.nodes.find("hostname", "host1")[0].spec.labels["disk"] == "ssd"
     assert claims(servers) == {"data": "host1"}
     assert servers.cluster.view.secrets.by_name("key").spec.data == b"s3cret"
+
+
+@pytest.fixture
+def single(servers, docker, monkeypatch):
+    """Docker's swarm has only host3, and `swarm init` makes a host a manager of the one Control."""
+
+    def init_swarm(options, host, *_, **__):
+        request = pb.SwarmJoinRequest()
+        return enroll.add_nodes(options, [host], request, role="manager", kernel_settings=True), "prod"
+
+    monkeypatch.setattr(enroll, "init_swarm", init_swarm)
+    docker.swarm.nodes, docker.members = [docker.node("host3")], {"host3"}
+    docker.swarm.tasks = [a_docker_task(name, "host3") for name in ("db", "files", "web")]
+    return "swarm init --leave-docker-swarm root@10.0.0.3"
+
+
+@pytest.mark.parametrize("changes", range(1, 13))
+def test_a_swarm_of_one_host_is_imported_by_init_wherever_that_is_interrupted(
+    servers, docker, single, changes
+):
+    servers.changes_left = changes
+    with suppress(Interrupted):
+        servers.run(single)
+    servers.changes_left = None
+
+    succeed(servers, single)
+
+    assert (docker.members, docker.files, claims(servers)) == (set(), {}, {"data": "host3"})
+    files = servers.cluster.service("files").spec
+    assert (files.mode.replicated.replicas, awaited_hosts(files)) == (2, set())
+    assert servers.cluster.view.secrets.by_name("key").spec.data == b"s3cret"
+
+
+def test_the_only_host_stays_if_a_secret_cannot_be_read(servers, docker, single):
+    docker.swarm.secrets[0]["Spec"]["Templating"] = {"Name": "golang"}
+
+    assert "could not be imported afterwards" in servers.run(single).output and docker.members == {"host3"}
 
 
 def test_a_dry_run_changes_nothing(servers, docker):
