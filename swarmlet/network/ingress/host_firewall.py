@@ -77,12 +77,14 @@ def _docker_ingress_address(kernel: IPRoute) -> IPv4Address:
 
 
 def _rules(link: str, namespace: IPv4Address, dockers: IPv4Address) -> str:
-    commands = []
-    # iptables filters at priority 0, firewalld at 10.
-    for chain, priority, address in (("before", -140, dockers), ("after", 140, namespace)):
-        commands += [
-            f"add chain ip {TABLE} {chain} {{ type filter hook forward priority {priority}; }}",
-            f'add rule ip {TABLE} {chain} oifname "{link}" ct status dnat ip daddr set {address}',
-            f'add rule ip {TABLE} {chain} iifname "{link}" ct status dnat ip saddr set {address}',
-        ]
+    request, response = f'oifname "{link}" ct status dnat', f'iifname "{link}" ct status dnat'
+    commands = [
+        # iptables filters at priority 0, firewalld at 10.
+        f"add chain ip {TABLE} before {{ type filter hook forward priority -140; }}",
+        f"add rule ip {TABLE} before {request} ip daddr set {dockers} accept",
+        f"add rule ip {TABLE} before {response} ip saddr set {dockers}",
+        # A response needs no rule here: NAT replaces its source next, whatever it is.
+        f"add chain ip {TABLE} after {{ type filter hook forward priority 140; }}",
+        f"add rule ip {TABLE} after {request} ip daddr set {namespace}",
+    ]
     return "\n".join(commands)

@@ -6,7 +6,7 @@
     ingress, IPVS     published port of the namespace's own address -> tasks and target ports,
                       round robin, masquerading; weight 0 while a task drains
     ingress, set      ports that preserve the source, with a mark
-    ingress, mangle   PREROUTING           marks their packets
+    ingress, mangle   PREROUTING           marks their new connections
     ingress, nat      POSTROUTING          tasks see the node's own address, except for marked packets
     ingress, filter   INPUT, FORWARD       tasks can only answer, not connect
     ingress, mangle   POSTROUTING          TCP's segments fit the ingress network
@@ -186,8 +186,13 @@ def _host_rules(link: str) -> dict[str, Rules]:
 
 def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, Rules]:
     as_own = [f"-m mark --mark {_PRESERVED:#x} -j RETURN", f"-j SNAT --to-source {own}"]
+    syn = "-p tcp -m tcp --tcp-flags SYN,RST SYN"
     return {
-        "mangle PREROUTING": Rules(f"-i {LINK_INSIDE}", [f"-j SET --map-set {CHAIN} dst,dst --map-mark"]),
+        # Only NAT reads the mark, and only for a connection's first packet.
+        "mangle PREROUTING": Rules(
+            f"-i {LINK_INSIDE} -m conntrack ! --ctstate ESTABLISHED",
+            [f"-j SET --map-set {CHAIN} dst,dst --map-mark"],
+        ),
         "nat POSTROUTING": Rules(f"-o {INGRESS_INSIDE}", [] if own is None else as_own),
         "filter INPUT": Rules(
             f"-i {INGRESS_INSIDE} -m conntrack --ctstate NEW",
@@ -197,17 +202,14 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
             ],
         ),
         "filter FORWARD": Rules(
-            "",
+            "-m conntrack ! --ctstate RELATED,ESTABLISHED",
             [
-                "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
                 # What the rules of `nftables` balance while one back end takes over from the other.
                 f"-i {LINK_INSIDE} -m conntrack --ctstate DNAT -j ACCEPT",
                 "-j DROP",
             ],
         ),
-        "mangle POSTROUTING": Rules(
-            "-p tcp", [f"-p tcp -m tcp --tcp-flags SYN,RST SYN -j TCPMSS --set-mss {segment_bytes_max}"]
-        ),
+        "mangle POSTROUTING": Rules(syn, [f"{syn} -j TCPMSS --set-mss {segment_bytes_max}"]),
     }
 
 

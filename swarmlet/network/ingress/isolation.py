@@ -81,15 +81,16 @@ def _rules(own: IPv4Interface) -> str:
     commands = [
         "add set ip TABLE targets { type inet_proto . inet_service; }",
         "add chain ip TABLE admit",
-        "add rule ip TABLE admit ct state established,related accept",
         f"add rule ip TABLE admit ip daddr {own.ip} meta l4proto . th dport @targets accept",
         f"add rule ip TABLE admit ip daddr {own.ip} meta l4proto icmp accept",
         # Not refused: a node may send a client before this one knows of the port. The client's retry passes.
         "add rule ip TABLE admit drop",
         # Before NAT and routing, and by MAC address: the interface is no way to the task's other networks.
         "add chain ip TABLE arriving { type filter hook prerouting priority -140; }",
+        "add rule ip TABLE arriving ct state established,related accept",
         f"add rule ip TABLE arriving ether daddr {mac_of(own.ip)} goto admit",
         "add chain ip TABLE leaving { type filter hook output priority 0; }",
+        "add rule ip TABLE leaving ct direction reply accept",
         f"add rule ip TABLE leaving ip daddr {own.network} {opening} reject",
         f"add rule ip TABLE leaving ip saddr {own.ip} {opening} reject",
     ]

@@ -186,9 +186,9 @@ class NamespaceSide:
             if [route.get_attr("RTA_GATEWAY") for route in default] != [str(HOST_END.ip)]:
                 kernel.route("replace", dst="0.0.0.0/0", gateway=str(HOST_END.ip), oif=index)
                 missing += 1
-        return missing + _set(
-            {"ip_forward": "1", "conf/all/rp_filter": _LOOSE, "conf/all/send_redirects": "0"}
-        )
+        # With a default route every sender is reachable, so rp_filter would only cost a lookup per packet.
+        unfiltered = {f"conf/{each}/rp_filter": "0" for each in (LINK_INSIDE, "default", "all")}
+        return missing + _set({"ip_forward": "1", **unfiltered, "conf/all/send_redirects": "0"})
 
     def has_link(self) -> bool:
         return _index(LINK_INSIDE) is not None
