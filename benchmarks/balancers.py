@@ -171,7 +171,7 @@ def in_own_namespace(work: Callable[[], None]) -> None:
         raise failures[0]
 
 
-def run_inside(module: str, arguments: Sequence[str]) -> str:
+def run_inside(module: str, arguments: Sequence[str], timeout: float = INSIDE_TIMEOUT_SECONDS) -> str:
     """Runs a benchmark in Debian's stock kernel; returns what it printed, or why it cannot run."""
     from tests.ipvs.qemu import OUT, Kernel, why_not
 
@@ -187,7 +187,7 @@ def run_inside(module: str, arguments: Sequence[str]) -> str:
             directory=Path(__file__).resolve().parents[1],
             **{_RESULT: str(OUT / result.name)},
         )
-        deadline = time.monotonic() + INSIDE_TIMEOUT_SECONDS
+        deadline = time.monotonic() + timeout
         while kernel.running and time.monotonic() < deadline:
             time.sleep(0.2)
         if not result.exists():

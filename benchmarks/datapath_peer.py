@@ -39,7 +39,7 @@ WINDOW = 32
 SERVING = "serving"
 PING, BULK = b"p", b"b"
 QUESTION = "server"
-OWN_NAMESPACE = Path("/proc/self/ns/net")
+OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
 
 T = TypeVar("T")
 
@@ -105,7 +105,7 @@ def _in_turns(
     turn: Callable[[socket.socket], float],
 ) -> dict[str, list[float]]:
     """What the turns of each way said, which had that many seconds each on average."""
-    sockets = {name: _inside(way.namespace, partial(opened, way)) for name, way in ways.items()}
+    sockets = {name: in_namespace(way.namespace, partial(opened, way)) for name, way in ways.items()}
     found: dict[str, list[float]] = {name: [] for name in ways}
     order = list(ways)
     end = time.perf_counter() + seconds * len(ways)
@@ -118,8 +118,8 @@ def _in_turns(
     return found
 
 
-def _inside(namespace: str, work: Callable[[], T]) -> T:
-    """A socket stays where it was made."""
+def in_namespace(namespace: str, work: Callable[[], T]) -> T:
+    """Runs `work` in the network namespace, "" for this one. A socket stays where it was made."""
     if not namespace:
         return work()
     home = os.open(OWN_NAMESPACE, os.O_RDONLY)

@@ -28,6 +28,7 @@ ENGINE_TIMEOUT_SECONDS = 60.0
 CALL_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
 _API = "http://engine"
+_NETWORK = "10.78.0.0/24"
 
 
 class PeerMissing(Exception):
@@ -68,8 +69,12 @@ class Host:
 class Swarm:
     """Three managers. Made by `fresh_swarm`."""
 
-    def __init__(self, directory: Path, count: int = 3, root: Path | None = None) -> None:
-        """With `root` the hosts have that root file system, and its engine."""
+    def __init__(self, directory: Path, count: int = 3, root: Path | None = None, link: str = "") -> None:
+        """With `root` the hosts have that root file system, and its engine.
+
+        With `link`, this machine reaches them through an interface of that name.
+        """
+        self._link = link
         self._directory = directory
         self._root = root
         self._groups = f"swarmlet-peer-{os.getpid()}-"
@@ -80,7 +85,9 @@ class Swarm:
         ]
 
     async def start(self) -> None:
-        self._switch = hosts.start_switch(os.environ, log=self._directory / "switch.log")
+        self._switch = hosts.start_switch(
+            os.environ, log=self._directory / "switch.log", machine_link=self._link, network=_NETWORK
+        )
         for host in self.hosts:
             host.machine.directory.mkdir()
             await self.boot(host)
@@ -194,7 +201,7 @@ class Swarm:
 
 
 @contextlib.asynccontextmanager
-async def fresh_swarm(managers: int = 3, root: Path | None = None) -> AsyncIterator[Swarm]:
+async def fresh_swarm(managers: int = 3, root: Path | None = None, link: str = "") -> AsyncIterator[Swarm]:
     """A new swarm that is gone when the context ends. Raises PeerMissing with the reason."""
     try:
         hosts.require()
@@ -202,7 +209,7 @@ async def fresh_swarm(managers: int = 3, root: Path | None = None) -> AsyncItera
         raise PeerMissing(error.message) from error
     # Short: a socket's path has at most 107 characters.
     with tempfile.TemporaryDirectory(prefix="swlp-", dir="/tmp", ignore_cleanup_errors=True) as directory:
-        swarm = Swarm(Path(directory), managers, root)
+        swarm = Swarm(Path(directory), managers, root, link)
         try:
             await swarm.start()
             yield swarm

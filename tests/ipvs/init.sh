@@ -26,9 +26,14 @@ mkdir -p run/lock run/netns dev/shm dev/pts
 mount -t tmpfs shm dev/shm
 mount -t devpts devpts dev/pts
 ln -s /proc/self/fd dev/fd
+# Engines cannot keep their images on the overlay. The checkout may be in the machine's /tmp.
+mkdir machine-tmp
+mount --bind tmp machine-tmp
+mount -t tmpfs tmp tmp
+(cd tmp && ln -s ../machine-tmp/* .)
 ip link set lo up
 
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
-# Not on the overlay, where engines cannot keep their images.
+# Not /tmp, where the links have the names that pytest wants.
 export TMPDIR=/dev/shm
 exec switch_root /new /bin/sh -c '/out/command >/out/console.log 2>&1 </dev/null; echo o >/proc/sysrq-trigger; sleep 60'

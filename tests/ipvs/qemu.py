@@ -26,7 +26,8 @@ _QEMU = "qemu-system-x86_64"
 _FILE_SERVER = Path("/usr/lib/qemu/virtiofsd")
 _INIT = Path(__file__).with_name("init.sh")
 _BOOT_MODULES = ("virtio_pci", "virtiofs", "overlay")
-_MEMORY = "2G"
+_MEMORY = "6G"
+"""Enough for hosts with engines, whose disks are in memory. Only what is used is taken from this machine."""
 
 
 def why_not() -> str | None:
