@@ -1,1 +1,1 @@
-"""What needs IPVS in the kernel: run in user-mode Linux, on top of this machine's files."""
+"""What needs IPVS in the kernel: run in Debian's stock kernel under QEMU, on top of this machine's files."""

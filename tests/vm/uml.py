@@ -1,6 +1,8 @@
 """A user-mode Linux kernel, from Debian's package user-mode-linux.
 
-It has IPVS, but of nftables nothing for IPv4, so rules are those of iptables' legacy variant there.
+It runs programs on the real processor. QEMU without KVM emulates them, and would take hours to install three
+machines. It has IPVS, but of nftables nothing for IPv4, so rules are those of iptables' legacy
+variant there.
 """
 
 from __future__ import annotations
