@@ -42,7 +42,8 @@ def short_collections() -> Iterator[None]:
     are collected when the number of objects has grown by half since the last full collection.
     """
     thaw_at = monotonic() + _THAW_SECONDS
-    # Imported modules stay. Looking for garbage in them takes a tenth of a daemon's start.
+    # Imports leave half a MiB of garbage, such as classes that decorators have replaced. The rest stays.
+    gc.collect()
     gc.freeze()
     kept = gc.get_freeze_count()
     enough = 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import importlib.util
+import mimetypes
 import os
 import sys
 import warnings
@@ -51,11 +52,16 @@ async def trim_periodically(is_allowed: Callable[[], bool]) -> None:
 def skip_unused_imports() -> None:
     """Keeps unused parts of libraries from being imported.
 
-    Call before they are imported. Saves 8 MiB.
+    Call before they are imported. Saves 9 MiB.
     """
     # With this, requests guesses the encoding of texts. Engines and registries send UTF-8, its default.
     sys.modules.setdefault("charset_normalizer", None)  # type: ignore[arg-type]
     warnings.filterwarnings("ignore", "Unable to find acceptable character detection")
+    # shutil and zipfile load these for archives, if they can. The daemon's are at most gzipped.
+    for name in ("bz2", "lzma"):
+        sys.modules.setdefault(name, None)  # type: ignore[arg-type]
+    # aiohttp would read the system's list of media types; the daemon names the types of what it serves.
+    mimetypes.knownfiles.clear()
     for name, modules in _DEFERRED_PACKAGES.items():
         if name not in sys.modules:
             _defer_init(name, modules)

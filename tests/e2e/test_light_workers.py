@@ -38,7 +38,7 @@ SHARED = {
 }
 UNUSED_WITH_CONTAINERS = {
     *("pyroute2.ndb", "docker.models", "unittest.case", "charset_normalizer", "rich", "decimal"),
-    *("psutil", "prometheus_client", "swarmlet.runtime.process.runtime"),
+    *("psutil", "prometheus_client", "lzma", "swarmlet.runtime.process.runtime"),
 }
 """Each would cost a worker from a third of a MiB to several."""
 
