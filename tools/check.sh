@@ -20,6 +20,7 @@ if [ ! -x "$python" ]; then
 fi
 bin=$(dirname "$python")
 lint_imports=()
+jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
 scratch=$(mktemp -d /tmp/swarmlet-check.XXXXXX)
 trap 'rm -rf "$scratch"' EXIT
 
@@ -66,7 +67,7 @@ beside() {
 beside mypy "$bin/mypy"
 beside layers "$bin/lint-imports" "${lint_imports[@]}"
 if [ "$scope" = quick ]; then
-  beside "unit tests" "${pytest[@]}" -q -n "$(nproc)" --dist loadfile -m 'not root and not heavy' tests/unit
+  beside "unit tests" "${pytest[@]}" -q -n "$jobs" --dist loadfile tests/unit
 else
   # Compiles the tests, which otherwise every one of the workers does.
   beside collection "${pytest[@]}" --collect-only -q
@@ -105,7 +106,6 @@ done
 step "tests"
 # Tests of real daemons mostly wait; by file, because those of one share what they start. In the
 # order of their names: those that take longest come first, and small ones fill what is left.
-jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
 # Coverage of what it is asked of below alone: the rest runs faster without.
 "${pytest[@]}" -n "$jobs" --dist loadfile --no-loadscope-reorder \
   --junitxml="$scratch/report.xml" --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
