@@ -23,7 +23,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
-from swarmlet.cli.provision.rolling import RollingRestart, is_begun
+from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_notices
 from swarmlet.cli.provision.upgrade import announces_restarts
 from swarmlet.cli.remote.session import SshFailed
 from swarmlet.store.volumes import ignores_claims
@@ -162,8 +162,6 @@ def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[
     rebooted = [node_id for node_id in managers if node_id in due]
     if rebooted and len(managers) < 3:
         yield "With fewer than three managers, nothing can be changed while one of them is away."
-    if client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
-        for host in map(due.__getitem__, rebooted):
-            yield f'{host} comes back locked: then run "swarmlet -H {host.destination.url} swarm unlock".'
+    yield from unlock_notices(client, due)
     if client.remote is None and client.get(pb.Node, "self").id in due:
         yield "This command ends when this host reboots: run it again afterwards."

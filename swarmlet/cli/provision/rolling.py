@@ -5,7 +5,7 @@ All progress is in labels of the nodes, so an interrupted run can be repeated, a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -17,6 +17,7 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.enroll import why_not_ready
+from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.waiting import wait_until
 
 _BEGUN_LABEL = "swarmlet.restart"
@@ -154,6 +155,18 @@ class RollingRestart:
 def is_begun(node: pb.Node) -> bool:
     """Whether the node's turn has begun, and has not finished."""
     return _BEGUN_LABEL in node.spec.labels or _DRAINED_LABEL in node.spec.labels
+
+
+def unlock_notices(client: Client, hosts: Mapping[str, Host]) -> list[str]:
+    """Returns a line for each manager that autolock will lock. `hosts` are by node id."""
+    if not client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
+        return []
+    managers = {node.id for node in client.find(pb.Node) if node.HasField("manager_status")}
+    return [
+        f'{host} comes back locked: then run "swarmlet -H {host.destination.url} swarm unlock".'
+        for node_id, host in hosts.items()
+        if node_id in managers
+    ]
 
 
 def why_not_empty(client: Client, node_id: str) -> str:

@@ -15,7 +15,7 @@ from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.host import Host
-from swarmlet.cli.provision.rolling import RollingRestart, is_begun
+from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_notices
 
 _HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
 """On the swarm while its heartbeat period is lengthened: the nanoseconds that it had."""
@@ -46,6 +46,8 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     # Before anything is disturbed, as this is what fails most often.
     for host in hosts.values():
         host.copy_release()
+    for line in unlock_notices(client, hosts):
+        click.echo(line, err=True)
     try:
         for node in restart.in_order(hosts):
             host = hosts[node.id]

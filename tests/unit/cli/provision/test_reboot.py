@@ -159,3 +159,17 @@ def test_node_ls_names_the_hosts_that_ask_for_a_reboot_beside_the_same_table(clu
 
     assert (before.stderr, result.stdout) == ("", before.stdout)
     assert result.stderr == 'Hosts ask for a reboot: run "swarmlet node reboot two"\n'
+
+
+@pytest.mark.parametrize("command", [REBOOT_ALL, ("node", "upgrade", "--wait-timeout", "1ms")])
+def test_managers_that_come_back_locked_are_named_first(cluster, hosts, command):
+    def lock(it):
+        it.spec.encryption_config.auto_lock_managers = True
+
+    hosts.edit(cluster.view.cluster(), lock)
+
+    lines = cluster.run(*command).stderr.splitlines()
+
+    assert sorted(line.split()[0] for line in lines if "swarm unlock" in line) == [
+        f"root@{name}" for name in ("one", "three", "two")
+    ]
