@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import shutil
 import socket
 import subprocess
 import sys
+import termios
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -144,8 +146,9 @@ def test_the_waiting_fallback_of_a_release_answers_after_an_upgrade_in_place(
     installed = tmp_path / "installed"
     sources.extract(release, installed, "swarmlet")
     with started(notes, PYTHONPATH=str(installed)) as fallback:
-        # It writes this file just before it begins to wait.
-        while not (tmp_path / "deputy").exists():
+        # It waits by reading its input to the end.
+        os.write(fallback.stdin.fileno(), b".")
+        while any(fcntl.ioctl(fallback.stdin, termios.FIONREAD, bytes(4))):
             assert fallback.poll() is None
         shutil.rmtree(installed / "swarmlet")
         (installed / "swarmlet").symlink_to(sources.ROOT / "swarmlet")
