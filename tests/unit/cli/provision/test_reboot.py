@@ -162,6 +162,7 @@ def test_node_ls_names_the_hosts_that_ask_for_a_reboot_beside_the_same_table(clu
 
 
 @pytest.mark.parametrize("command", [REBOOT_ALL, ("node", "upgrade", "--wait-timeout", "1ms")])
+@pytest.mark.parametrize("objects", [list(nodes("0.2.0"))])
 def test_managers_that_come_back_locked_are_named_first(cluster, hosts, command):
     def lock(it):
         it.spec.encryption_config.auto_lock_managers = True
