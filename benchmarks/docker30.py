@@ -22,6 +22,7 @@ import docker
 from docker.types import RestartPolicy, ServiceMode
 
 from benchmarks.harness import Report, any_engine, create, fresh_lab, remove, run, service_spec
+from benchmarks.peers.swarm import PeerMissing
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
 from swarmlet.runtime.docker.api.engine import LONG_CALLS_MAX
@@ -118,7 +119,7 @@ def _containers_of(client: Any, label: str) -> list[Any]:
 async def measure(options: argparse.Namespace, report: Report) -> None:
     with any_engine() as missing:
         if missing:
-            raise SystemExit(f"cannot measure: {missing}")
+            raise PeerMissing(missing)
         await _compare(options, report)
 
 

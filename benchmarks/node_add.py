@@ -16,6 +16,7 @@ from time import monotonic
 import psutil
 
 from benchmarks.harness import Report, run
+from benchmarks.peers.swarm import PeerMissing
 from tests.deploy.laptop import SHARED_KERNEL, Client, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.site import why_not
@@ -34,7 +35,7 @@ _PERIOD_MICROSECONDS = 100_000
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
     if reason := why_not("sshd", "ssh", "dockerd", "docker"):
-        raise SystemExit(reason)
+        raise PeerMissing(reason)
     await asyncio.to_thread(_measure, options.role, report)
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from time import monotonic
 
 from benchmarks.harness import Report, fresh_lab, run
+from benchmarks.peers.swarm import PeerMissing
 from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from tests.sshd import SSH, SSHD, Laptop, make_key, running_sshd
@@ -31,7 +32,7 @@ CONNECTIONS = {"with a shared connection": True, "without a shared connection": 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
     if not (SSH and SSHD):
-        raise SystemExit("not installed: OpenSSH's client and server")
+        raise PeerMissing("not installed: OpenSSH's client and server")
     taken = defaultdict(list)
     async with fresh_lab(managers=3, hosts=True) as lab:
         with tempfile.TemporaryDirectory(prefix="s", dir="/tmp") as directory, ExitStack() as servers:

@@ -86,7 +86,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
             report.spread("tar | nc | tar", piped)
             report.figure("ratio", statistics.median(moved) / statistics.median(piped), at_most=2)
         else:
-            report.rows.append(("tar | nc | tar", "not measured: install netcat-openbsd", "", ""))
+            report.not_measured["tar | nc | tar"] = "not installed: nc.openbsd; on Debian, netcat-openbsd"
         report.figure("largest growth of a daemon", max(growth) / MIB, unit="MiB", at_most=50)
         by_count = []
         for count in (options.files, 10 * options.files):
