@@ -6,6 +6,7 @@ import re
 import pytest
 
 from benchmarks.overlay_lab import SERVICE_LABEL
+from swarmlet.lab import hosts
 from tests.network.test_routes import NODES, SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -67,7 +68,10 @@ def test_ipvs_balances_a_published_port_of_the_routed_service(site):
     assert {site.curl("http://any.test:8080/")[1] for _ in range(4)} == pages(1)
 
     table = "nsenter --net=$(echo /run/netns/*-ingress) cat /proc/net/ip_vs_conn"
-    assert len(re.findall(rf" {8080:04X} \w+ {8000:04X} ", site.on("worker1", "sh", "-c", table))) == 4
+    # The table also has the node's own connections, with which `service create` checked the port.
+    client = site.addresses["worker1"].rpartition(".")[0] + f".{hosts.MACHINE_HOST_NUMBER}"
+    connection = rf"TCP {in_hex(client)} \w+ \w+ {8080:04X} \w+ {8000:04X} "
+    assert len(re.findall(connection, site.on("worker1", "sh", "-c", table))) == 4
 
 
 def test_ipvs_balances_a_service_address_over_the_tasks_of_both_nodes(site):
