@@ -55,8 +55,16 @@ def assert_is_whole(node, release):
         for stored in json.loads((release / f"{kind}s.json").read_text()):
             (current,) = json.loads(node.swarmlet(kind, "inspect", stored.get("ID") or stored["Id"]))
             assert lost(stored, current) == []
-    node.until(lambda: len(node.tasks("web")) == 3 and node.tasks("api"), "running tasks")
-    assert node.swarmlet("service", "exec", "api", "sh", "-c", 'cat "$SWARMLET_SECRETS_DIR/db-password"')
+    node.until(lambda: len(node.tasks("web")) == 3, "running tasks")
+
+    def running_here():
+        # Until the backup's node is Down, its tasks count as running too.
+        rows = node.rows("service", "ps", "--no-trunc", "--filter", "node=self", "api")
+        running = (row for row in rows if row["CurrentState"].startswith("Running"))
+        return [row["ID"] for row in running if row["DesiredState"] == "Running"]
+
+    task, *_ = node.until(running_here, "a task on this node")
+    assert node.swarmlet("service", "exec", task, "sh", "-c", 'cat "$SWARMLET_SECRETS_DIR/db-password"')
     node.swarmlet("service", "update", "--detach", "--label-add", "opened=yes", "web")
     if (token := release / "dashboard-token").exists():
         link = node.swarmlet("dashboard").split()[0]
