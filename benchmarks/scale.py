@@ -201,14 +201,16 @@ async def measure_here(options: argparse.Namespace, report: Report) -> None:
         async def assign() -> None:
             await create_all(control, options.services, replicas)
             await until(
-                lambda: len(tasks) == total and not any(tasks.count("state", state) for state in WAITING)
+                lambda: len(tasks) >= total and not any(tasks.count("state", state) for state in WAITING)
             )
 
         await timed(report, "created and assigned", assign(), at_most=ASSIGNED_SECONDS_MAX)
         await timed(
-            report, "then running", until(lambda: tasks.count("state", pb.TASK_STATE_RUNNING) == total)
+            report, "then running", until(lambda: tasks.count("state", pb.TASK_STATE_RUNNING) >= total)
         )
         judge(report, "creating", leader.clock)
+        # Their tasks are replaced, which is why there may be more than `total`.
+        report.figure("nodes called down", leader.downs, at_most=0)
 
         waits = [await change_one(leader, control, number % options.services) for number in range(CHANGES)]
         report.spread("a change is planned", [planned for planned, _ in waits], worst=PLANNED_SECONDS_MAX)
