@@ -292,4 +292,4 @@ def leaders_that_answer_at_once() -> Iterator[None]:
 
 
 def messages_taken_at_their_word() -> object:
-    return mock.patch.object(core_module, "objection", lambda message, own_term: None)
+    return mock.patch.object(core_module, "message_error", lambda message, own_term: None)
