@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import structlog
 
+from tests import lab_logs
+
 UNIT = Path(__file__).with_name("unit")
 SIMULATION = Path(__file__).with_name("sim")
 SIMULATION_TIMEOUT_SECONDS = 900
@@ -66,3 +68,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_covering = any(item.path.is_relative_to(os.path.normpath(UNIT / name)) for name in COVERING)
         if not is_covering or hasattr(getattr(item, "obj", None), "hypothesis"):
             item.add_marker("no_cover")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.failed:
+        report.sections.extend(lab_logs.sections())
+    return report

@@ -25,7 +25,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.lab import cluster, hosts, layout
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
-from tests import cli_runner
+from tests import cli_runner, lab_logs
 from tests.engine.engine import EngineMissing, root_file_system
 
 T = TypeVar("T")
@@ -170,11 +170,13 @@ def running_lab(*options: str, runtime: str = "process") -> Iterator[Commands]:
     """A lab in a short path (unix sockets); nothing of it is left afterwards."""
     parent = Path(tempfile.mkdtemp(prefix="swe2e-", dir="/tmp"))
     commands = Commands(parent / "lab")
+    lab_logs.running.add(commands.directory)
     try:
         commands.lab("up", "--runtime", runtime, *options)
         commands.use_live_manager()
         yield commands
     finally:
+        lab_logs.running.discard(commands.directory)
         if cluster.traces(commands.directory):
             cluster.down(commands.directory)
         left = cluster.traces(commands.directory)
