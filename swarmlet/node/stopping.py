@@ -94,7 +94,8 @@ async def _announce(agent: Agent, departure: pb.Departure) -> bool:
     if agent.why_not_ready:
         return False
     agent.announce(departure)
-    await _until(lambda: agent.is_announced or agent.cut_off_seconds > ANNOUNCE_SECONDS, ANNOUNCE_SECONDS)
+    # Also after a long time without a leader: one may just have come back, while the agent is in its backoff.
+    await _until(lambda: agent.is_announced, ANNOUNCE_SECONDS)
     if not agent.is_announced:
         log.warning("no leader has confirmed that this daemon stops; the node may count as failed")
     return agent.is_announced
