@@ -36,6 +36,7 @@ from swarmlet.lab import hosts as lab_hosts
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.transport.ttrpc.blocking import CallFailed
+from tests import lab_logs
 from tests.engine.engine import EngineMissing, start_engine
 
 Object = TypeVar("Object")
@@ -171,9 +172,11 @@ async def fresh_lab(
         made = await cluster.up(
             directory, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root
         )
+        lab_logs.running.add(directory)
         try:
             yield made
         finally:
+            lab_logs.running.discard(directory)
             await asyncio.to_thread(cluster.down, directory)
 
 

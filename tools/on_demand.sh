@@ -2,16 +2,17 @@
 # Runs the suites that take too long for every change, each to its end, and sums them up. Needs root and
 # what `.ci/run --all` installs: a suite that skips a test has failed.
 #
-#   tools/on_demand.sh [SUITE...]   of: slow deploy ipvs vm sidebyside torture (default: all)
+#   tools/on_demand.sh            all, in three queues side by side
+#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${PYTHON:-.venv/bin/python}
 unset PYTHONDONTWRITEBYTECODE
-log=$(mktemp /tmp/swarmlet-suite.XXXXXX)
-trap 'rm -f "$log"' EXIT
+logs=$(mktemp -d /tmp/swarmlet-suites.XXXXXX)
+trap 'rm -rf "$logs"' EXIT
 
 marked() {
-  "$python" -m pytest -p no:cacheprovider --durations=10 -m "$@" | tee "$log" && ! tail -n 1 "$log" | grep -q skipped
+  "$python" -m pytest -p no:cacheprovider --durations=10 -m "$@" && ! tail -n 1 "$logs/$1" | grep -q skipped
 }
 
 run() {
@@ -21,17 +22,29 @@ run() {
     deploy | ipvs | vm) marked "$1" "tests/$1" ;;
     sidebyside) "$python" -m tests.sidebyside ;;
     torture) "$python" -m tests.torture --minutes 2 --seed 1 ;;
-    *) echo "no such suite: $1" >&2 && false ;;
+    *) echo "no such suite: $1" && false ;;
   esac
 }
 
-[ "$#" -gt 0 ] || set -- slow deploy ipvs vm sidebyside torture
-summary=() status=0
-for suite in "$@"; do
-  printf '== %s\n' "$suite"
-  began=$SECONDS result=passed
-  run "$suite" || result=FAILED status=1
-  summary+=("$suite: $result in $(((SECONDS - began + 30) / 60)) min")
-done
-printf '%s\n' "${summary[@]}"
-exit "$status"
+queue() {
+  local suite began result
+  for suite in "$@"; do
+    echo "== $suite has begun; its output is in $logs/$suite"
+    began=$SECONDS result=passed
+    run "$suite" >"$logs/$suite" 2>&1 || result=FAILED
+    cat "$logs/$suite"
+    echo "$suite: $result in $(((SECONDS - began + 30) / 60)) min" | tee -a "$logs/summary"
+  done
+}
+
+if [ "$#" -gt 0 ]; then
+  queue "$@"
+else
+  queue vm deploy &
+  queue ipvs sidebyside torture &
+  queue slow
+  wait
+fi
+echo "== summary"
+cat "$logs/summary"
+! grep -q FAILED "$logs/summary"

@@ -13,7 +13,7 @@ from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.test_backups import running_site
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(400)]
 
 ROWS = "[...document.querySelectorAll('table[aria-label=Volumes] tbody')].map((row) => row.innerText)"
 
@@ -83,7 +83,6 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
         await page.sees("loose has left data in a volume without a name")
 
 
-@pytest.mark.slow
 async def test_last_backup_is_shown_and_a_failed_one_is_a_problem_and_a_metric(browser, tmp_path):
     with running_site(tmp_path, "--managers", "1") as site:
         lab, address = site.lab, site.lab.status()["manager1"]["address"]

@@ -13,7 +13,7 @@ from tests.deploy.site import until, why_not
 from tests.deploy.wheels import build_wheel
 from tests.engine.engine import root_file_system
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.deploy, pytest.mark.timeout(600)]
 
 PROGRAM = "/opt/swarmlet/bin/swarmlet"
 # The machine shares its kernel with this one.

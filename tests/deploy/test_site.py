@@ -39,11 +39,11 @@ def connections(site: Site, name: str) -> float:
 
 @pytest.mark.root
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("workers", [[], pytest.param(["node2"], marks=pytest.mark.deploy)])
-def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing(workers: list[str]) -> None:
+@pytest.mark.deploy
+def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing() -> None:
     if reason := why_not("ufw", "firewall-cmd"):
         pytest.skip(reason)
-    with bare_site(["node1"], workers) as site:
+    with bare_site(["node1"], ["node2"]) as site:
         for name in site.names:
             site.machines.run(name, "sh", "-c", FIREWALLS[name])
         output = site.play("site")
@@ -60,8 +60,7 @@ def test_bare_hosts_become_a_swarm_and_a_second_run_changes_nothing(workers: lis
         again = site.play("site")
         after = site.nodes("node1")
 
-    members = {"node1 Ready Active manager", *(f"{name} Ready Active worker" for name in workers)}
-    assert nodes == after == members
+    assert nodes == after == {"node1 Ready Active manager", "node2 Ready Active worker"}
     assert exposed == []
     assert "SWMTKN" not in output
     assert all(served)

@@ -10,9 +10,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from benchmarks.harness import STATUS_INCOMPLETE
 
 
+@pytest.mark.slow
 def test_the_scale_benchmark_creates_and_changes_services(tmp_path: Path) -> None:
     """It builds a leader by hand, so a change of the manager can break it unseen."""
     measured = figures(tmp_path, "scale", "--nodes", "5", "--services", "2", "--tasks", "10")
@@ -20,6 +23,7 @@ def test_the_scale_benchmark_creates_and_changes_services(tmp_path: Path) -> Non
     assert len(measured["a change is planned, all"]) == 20
 
 
+@pytest.mark.slow
 def test_no_snapshot_makes_the_managers_elect_a_leader(tmp_path: Path) -> None:
     """Taken by all at once, sent to a new manager, and taken up by one that was away."""
     measured = figures(tmp_path, "state50", "--bytes", str(1 << 20))

@@ -298,6 +298,7 @@ def test_a_lone_manager_that_was_off_until_its_certificate_expired_goes_on_by_it
     assert task_ids(node, "lasting") == tasks
 
 
+@pytest.mark.slow
 def test_when_all_certificates_expired_one_manager_goes_on_and_the_others_join_again(
     daemons: Daemons,
 ) -> None:

@@ -155,6 +155,7 @@ def test_a_container_keeps_its_balancer_and_its_connections(built: Mesh, first: 
         assert again(held) == ("red", str(caller.address))
 
 
+@pytest.mark.ipvs
 async def test_an_encrypted_network_shows_only_esp() -> None:
     async with cluster(A, B) as made:
         pair = Encrypted(made)

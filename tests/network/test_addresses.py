@@ -17,7 +17,7 @@ from tests.network.test_recovery import IMAGE, MANAGER, SERVER, WORKER, site
 
 __all__ = ["site"]
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def run(site, node, name, network="front", restart="no", **endpoint):
@@ -167,7 +167,6 @@ def test_an_address_moves_to_another_node_when_its_container_is_gone(site):
     site.until(lambda: site.reaches(fixed, "fixed2", WORKER), "it answers there")
 
 
-@pytest.mark.slow
 def test_a_hundred_containers_of_one_node_fit_into_a_subnet_and_give_their_addresses_back(site):
     site.swarmlet("network", "create", "--attachable", "--ipv6", "--subnet", "10.66.0.0/24", "wide")
     site.until(lambda: all("wide" in site.twins(node) for node in (MANAGER, WORKER)), "the engines have it")

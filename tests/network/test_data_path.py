@@ -23,7 +23,7 @@ from swarmlet.network.netlink.namespaces import Namespace
 from tests.e2e.conftest import running_hosts
 from tests.network.test_recovery import IMAGE, Site
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 MANAGER, WORKER, BEHIND_NAT = NODES = "manager1", "worker1", "worker2"
 TUNNEL = {name: f"10.88.0.{number}" for number, name in enumerate(NODES, 1)}
@@ -217,7 +217,6 @@ def test_nothing_leaves_beside_a_tunnel_that_is_gone_and_all_works_when_it_is_ba
     assert site.container("web", WORKER) == task
 
 
-@pytest.mark.slow
 def test_the_daemons_flag_changes_the_data_path_under_running_tasks(site):
     task = site.container("web", WORKER)
 

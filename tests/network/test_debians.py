@@ -54,7 +54,7 @@ def is_there(root: Path) -> bool:
     return root.exists()
 
 
-@pytest.fixture(scope="module", params=["trixie", "sid"])
+@pytest.fixture(scope="module", params=["sid", pytest.param("trixie", marks=pytest.mark.slow)])
 def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     root = ROOTS / request.param
     if not is_there(root):
@@ -85,9 +85,8 @@ def test_the_hosts_are_of_that_debian(story: Story) -> None:
         assert "io.containerd.snapshotter" in story.on("worker1", "docker", "info")
 
 
-def test_the_disk_that_has_the_images_is_watched(story: Story) -> None:
-    if story.release != "sid":
-        pytest.skip("its engine keeps images in its own directory")
+@pytest.mark.parametrize("story", ["sid"], indirect=True)
+def test_the_disk_where_containerd_has_the_images_is_watched(story: Story) -> None:
     layers = story.commands.directory / "worker2" / "containerd" / "io.containerd.snapshotter.v1.overlayfs"
 
     def disk():

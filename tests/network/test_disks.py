@@ -26,7 +26,7 @@ DISK_MIB, IMAGE_MIB = 96, 12
 """Room for six images, which is less than the task history holds on to."""
 REPOSITORY = "127.0.0.1:5000/app"
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(400 + 30 * UPDATES)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(400 + 30 * UPDATES)]
 
 
 class Host:

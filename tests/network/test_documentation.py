@@ -21,7 +21,7 @@ from tests.documentation import ON_HOSTS, Typed, blocks
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 COMMAND_TIMEOUT_SECONDS = 60.0
 SHOWN_TIMEOUT_SECONDS = 30.0

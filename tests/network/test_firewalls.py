@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.conftest import Commands, running_hosts
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 
 IMAGE = "firewall-test:1"
 NODES = ("manager1", "manager2", "manager3")

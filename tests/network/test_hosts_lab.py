@@ -21,7 +21,7 @@ from tests.e2e import canary
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(180)]
 
 IMAGE = "lab-test:1"
 LATER_IMAGE = "lab-test:2"

@@ -19,7 +19,7 @@ from swarmlet.lab.hostinit import Plan
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 IMAGE, WORKER = "address-test:1", "worker1"
 WAIT_SECONDS = 120.0

@@ -18,7 +18,7 @@ from swarmlet.lab.cluster import Lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.hosts import has_ipv6
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
 
 CHANGES = 5
 VERSIONS = (4, 6) if has_ipv6() else (4,)

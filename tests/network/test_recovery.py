@@ -17,7 +17,7 @@ from swarmlet.lab import cluster
 from tests import cli_runner
 from tests.e2e.conftest import Commands, running_hosts
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(400)]
 
 IMAGE = "recovery-test:1"
 MANAGER, WORKER = "manager1", "worker1"

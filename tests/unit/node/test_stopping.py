@@ -13,7 +13,7 @@ from tests.sim.clock import run_virtually
 
 @pytest.mark.parametrize(("leader_after", "is_announced"), [(2 * BACKOFF_SECONDS_MAX, True), (60, False)])
 def test_an_agent_that_was_long_without_a_leader_tries_again_before_it_stops(leader_after, is_announced):
-    """As in a restart of one daemon after the other: the only manager is back, and the agent in its backoff."""
+    """Daemons restart one after the other: the only manager is back, and the agent in its backoff."""
 
     async def stop():
         loop = asyncio.get_running_loop()
