@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,8 @@ from swarmlet.network.netfilter import nft_elements
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.nft_elements import Element, exchange
 from swarmlet.network.netfilter.ruletable import RuleTable
-from swarmlet.network.virtual_services import Balancer, VirtualService
+from swarmlet.network.virtual_services import Balancer, BalancerFailed, VirtualService
+from swarmlet.node.openfiles import allow_open_files
 from tests.network.balancing import IN_IPV6, OTHER_VIP, PORT, VIP, BalancerConformance, Bench
 from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, again, can_make_namespaces, segment
 
@@ -50,6 +51,24 @@ def test_no_socket_holds_the_namespace_between_commands() -> None:
     nft.listed("list tables")
 
     assert sockets() <= before
+
+
+def test_rules_are_written_and_read_by_a_daemon_with_thousands_of_open_files() -> None:
+    def change_and_list():
+        nft = Nft()
+        nft.run("add table ip busy\nadd set ip busy ports { type inet_service; elements = { 80 }; }")
+        with pytest.raises(BalancerFailed, match="No such file"):
+            nft.run("add table ip half\ndelete table ip none")
+        whole, terse = (nft.listed("list table ip busy", elements=each)[-1]["set"] for each in (True, False))
+        return whole["elem"], "elem" in terse, nft.listed("list table ip half")
+
+    allow_open_files()
+    with segment("caller") as made, ExitStack() as files:
+        for _ in range(2000):
+            files.enter_context(socket.socket())
+
+        assert made.hosts["caller"].run(change_and_list) == ([80], False, None)
+    assert Nft().listed("list table ip busy") is None
 
 
 def test_a_port_whose_connection_nobody_answered_leads_to_a_server_when_it_is_used_again() -> None:

@@ -6,6 +6,8 @@ import ctypes
 import ctypes.util
 import functools
 import json
+import os
+import subprocess
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +22,10 @@ from swarmlet.network.virtual_services import BalancerFailed
 _JSON_OUTPUT = 1 << 4
 _TERSE_OUTPUT = 1 << 11
 _ERROR_TEXT_MAX = 500
+_OPEN_FILES_MAX = 768
+"""The library calls select(), which aborts the process if its socket's number is 1,024 or more. The margin is
+for what other threads open meanwhile."""
+_PROGRAM_TIMEOUT_SECONDS = 30.0
 _TRIED = "ip6 swarmlet_tried"
 _GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
 
@@ -124,7 +130,15 @@ class Nft:
         return objects
 
     def _execute(self, commands: str, *, flags: int) -> tuple[bytes, str | None]:
-        """Runs the commands. Returns the output, and the error if they failed.
+        """Runs the commands. Returns the output, and the error if they failed."""
+        is_safe = len(os.listdir("/proc/self/fd")) < _OPEN_FILES_MAX  # noqa: PTH208
+        output, error = (self._in_library if is_safe else _in_program)(commands, flags)
+        if error is None:
+            return output, None
+        return b"", " ".join(error.decode(errors="replace").split())[:_ERROR_TEXT_MAX]
+
+    def _in_library(self, commands: str, flags: int) -> tuple[bytes, bytes | None]:
+        """Runs the commands in this process.
 
         No context is kept: each holds 128 KiB, half a MiB of cache for each table, and a socket that keeps
         the network namespace alive. Every container would have two.
@@ -137,10 +151,27 @@ class Nft:
             library.nft_ctx_output_set_flags(context, flags)
             if library.nft_run_cmd_from_buffer(context, commands.encode()) == 0:
                 return library.nft_ctx_get_output_buffer(context), None
-            error: bytes = library.nft_ctx_get_error_buffer(context)
-            return b"", " ".join(error.decode(errors="replace").split())[:_ERROR_TEXT_MAX]
+            return b"", library.nft_ctx_get_error_buffer(context)
         finally:
             library.nft_ctx_free(context)
+
+
+def _in_program(commands: str, flags: int) -> tuple[bytes, bytes | None]:
+    """Runs the commands with `nft`, which inherits the calling thread's namespace but no open files."""
+    terse = ["--terse"] if flags & _TERSE_OUTPUT else []
+    # With --json, it would expect JSON on its input too.
+    words, text = (["--json", *terse, commands], "") if flags else (["--file", "-"], commands)
+    try:
+        done = subprocess.run(
+            ["nft", *words],
+            input=text.encode(),
+            capture_output=True,
+            check=False,
+            timeout=_PROGRAM_TIMEOUT_SECONDS,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise BalancerFailed(f"cannot run nft, of the package nftables: {error}") from error
+    return done.stdout, done.stderr if done.returncode else None
 
 
 def _copy_of(table: str) -> str:
