@@ -1,5 +1,6 @@
 """The node itself keeps tasks off a superseded copy, whatever the swarm's state says."""
 
+import asyncio
 import uuid
 
 import pytest
@@ -60,3 +61,20 @@ async def test_replaced_data_is_kept_in_a_volume_that_no_task_gets_until_it_is_u
         await run(daemon(), kept, "cat /v/rows")
     await call(runtime, kept, unmark=MARK.id)
     assert await run(runtime, kept, "cat /v/rows") == "old"
+
+
+async def test_data_is_put_in_place_while_the_container_that_wrote_it_is_being_removed(daemon, client):
+    runtime = daemon()
+    data, filled = (f"{name}-{uuid.uuid4().hex[:8]}" for name in ("data", "filled"))
+    # The engine takes a while to remove so many files.
+    await run(runtime, filled, "echo new >/v/rows; busybox seq 20000 | busybox xargs busybox touch")
+    (container,) = client.containers(all=True, filters={"volume": filled})
+    removal = asyncio.create_task(asyncio.to_thread(client.remove_container, container["Id"]))
+    while await asyncio.to_thread(client.containers, filters={"volume": filled, "status": "exited"}):
+        pass
+
+    await call(runtime, data, install=pb.VolumeInstall(filled=filled, kept_as="unused", mark=MARK))
+    await call(runtime, filled, remove=True)
+
+    await removal
+    assert await run(runtime, data, "cat /v/rows") == "new"

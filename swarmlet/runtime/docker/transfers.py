@@ -29,7 +29,7 @@ from swarmlet.util.task_set import run_to_completion
 
 STAGING_LABEL = "io.swarmlet.staging"
 """On a volume that an import fills; the node's id."""
-_ENDED = ("created", "exited", "dead")
+_ENDED = ("created", "exited", "removing", "dead")
 
 _log = structlog.get_logger(__name__)
 
@@ -229,6 +229,8 @@ class Transfers:
         # Ended tasks keep their containers for their logs, and these hold on to the volume.
         for container in containers:
             await self._unnamed.remove_container(container["Id"])
+            # That returns at once if the agent is removing it already.
+            await self._engine.call_unless_done(APIClient.wait, container["Id"], condition="removed")
         # An unnamed volume without data has gone with its container.
         if await self._engine.find(APIClient.inspect_volume, name) is not None:
             await self._engine.call_long(APIClient.remove_volume, name)
