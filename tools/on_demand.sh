@@ -2,7 +2,7 @@
 # Runs the suites that take too long for every change, each to its end, and sums them up. Needs root and
 # what `.ci/run --all` installs: a suite that skips a test has failed.
 #
-#   tools/on_demand.sh            all, in three queues side by side
+#   tools/on_demand.sh            all, some side by side
 #   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -17,10 +17,11 @@ marked() {
 
 run() {
   case $1 in
-    # Their hosts mostly wait, so files run side by side.
-    slow) marked slow -n "${CHECK_JOBS:-$(($(nproc) + 1))}" --dist loadfile ;;
+    # Their hosts mostly wait, so files run side by side. By name: those of tests/deploy take longest.
+    slow) marked slow -n "${CHECK_JOBS:-$(($(nproc) + 1))}" --dist loadfile --no-loadscope-reorder ;;
     deploy | ipvs | vm) marked "$1" "tests/$1" ;;
-    sidebyside) "$python" -m tests.sidebyside ;;
+    # With Debian's client, which is no newer than its engine.
+    sidebyside) PATH=/usr/bin:$PATH "$python" -m tests.sidebyside ;;
     torture) "$python" -m tests.torture --minutes 2 --seed 1 ;;
     *) echo "no such suite: $1" && false ;;
   esac
@@ -40,8 +41,10 @@ queue() {
 if [ "$#" -gt 0 ]; then
   queue "$@"
 else
-  queue vm deploy &
-  queue ipvs sidebyside torture &
+  # Load does no harm to QEMU, whose clock counts instructions. User-mode Linux would not boot beside labs.
+  queue ipvs &
+  queue vm
+  queue deploy sidebyside torture &
   queue slow
   wait
 fi

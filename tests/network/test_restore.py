@@ -184,6 +184,7 @@ def test_a_bad_restore_command_leaves_the_live_database_alone(shop, command, rea
 
 
 def test_a_wrong_password_and_a_repository_that_is_away_are_named(shop):
+    photo = shop.web("cat /data/photo")
     wrong = shop.garage.credentials.replace("RESTIC_PASSWORD=", "RESTIC_PASSWORD=x")
     shop.lab.swarmlet("secret", "update", "backup", "-", stdin=wrong)
     assert "is not the password" in shop.restore("shop_uploads", fails=True)
@@ -195,7 +196,7 @@ def test_a_wrong_password_and_a_repository_that_is_away_are_named(shop):
     finally:
         shop.garage.start()
 
-    assert shop.web("cat /data/photo") == "first"
+    assert shop.web("cat /data/photo") == photo
 
 
 def test_a_node_without_room_is_refused(shop):

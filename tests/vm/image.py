@@ -78,7 +78,18 @@ def root_with_engine() -> Path:
 def _bootstrap(root: Path, packages: tuple[str, ...]) -> None:
     mirror, suite = _mirror()
     include = f"--include={','.join(packages)}"
-    _run(root.parent, "debootstrap", "--variant=minbase", include, suite, str(root), mirror)
+    # In a mount namespace, with which everything that it mounts goes, also when it is interrupted.
+    _run(
+        root.parent,
+        "unshare",
+        "--mount",
+        "debootstrap",
+        "--variant=minbase",
+        include,
+        suite,
+        str(root),
+        mirror,
+    )
     (root / "etc/apt/apt.conf.d/90lean").write_text('APT::Install-Recommends "false";\n')
     (root / "etc/fstab").write_text("/dev/ubda / ext4 defaults 0 1\n")
     _run(root.parent, "chroot", str(root), "sh", "-c", _INSIDE)
