@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import gc
 import os
 import signal
 from pathlib import Path
@@ -35,6 +37,9 @@ COVERING = (
 ON_DEMAND = ("deploy", "ipvs", "slow", "vm")
 """Markers of tests that take many minutes: they run only where `-m` names them."""
 
+# Thousands of tests stay in memory, and Python would search them for garbage again and again.
+gc.set_threshold(20_000)
+
 # What a shell runs in the background ignores it, and would have all programs do so that tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -65,9 +70,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(SIMULATION_TIMEOUT_SECONDS))
         # Measuring coverage takes half of a test's time again, so other tests are spared it, as are those of
         # hundreds of examples: ordinary ones beside them cover the same.
-        is_covering = any(item.path.is_relative_to(os.path.normpath(UNIT / name)) for name in COVERING)
-        if not is_covering or hasattr(getattr(item, "obj", None), "hypothesis"):
+        if not _is_covering(item.path) or hasattr(getattr(item, "obj", None), "hypothesis"):
             item.add_marker("no_cover")
+    gc.freeze()
+
+
+@functools.cache
+def _is_covering(path: Path) -> bool:
+    return any(path.is_relative_to(os.path.normpath(UNIT / name)) for name in COVERING)
 
 
 @pytest.hookimpl(wrapper=True)

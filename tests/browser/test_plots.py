@@ -13,6 +13,7 @@ pytestmark = pytest.mark.timeout(240)
 MARKS = "[...document.querySelectorAll('.plot b')].map((each) => each.title).join()"
 
 
+@pytest.mark.slow
 async def test_what_nodes_measure_is_plotted_with_the_deployments(browser: Browser, lab: Commands) -> None:
     lab.swarmlet("service", "update", "--detach", "--no-resolve-image", "--image", "shop:2", "shop_web")
     async with visiting(browser, lab) as page:

@@ -245,6 +245,7 @@ def test_a_removed_node_is_shut_out_at_once_and_told_why(served: Commands) -> No
             asyncio.run(renewal(here.layout.node(name).cluster_address))
 
 
+@pytest.mark.slow
 def test_certificates_are_renewed_before_they_end_and_nobody_notices(daemons: Daemons) -> None:
     lives = ("--cert-expiry-min", "1s")
     first = daemons.ready("manager1", flags=lives)

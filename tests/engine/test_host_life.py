@@ -16,7 +16,7 @@ import pytest
 from swarmlet.lab import cluster
 from tests.e2e.conftest import Commands, running_hosts
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
 
 NODE = "manager1"
 IMAGE = "127.0.0.1:15040/team/app:1"

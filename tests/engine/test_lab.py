@@ -14,7 +14,7 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.runtime.docker.config import OWNER_LABEL
 from tests.e2e.conftest import Commands, running_lab
 
-pytestmark = pytest.mark.engine
+pytestmark = [pytest.mark.engine, pytest.mark.slow]
 
 
 @pytest.fixture

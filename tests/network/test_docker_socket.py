@@ -22,7 +22,7 @@ from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import traefik
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 NODE = "manager1"
 IMAGE = "socket-test:1"

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.conftest import Commands, running_hosts
 from tests.e2e.test_rollout_gates import UPDATE, images, started, typed
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
 
 OLD, NEW = "one-off:1", "one-off:2"
 

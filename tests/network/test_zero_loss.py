@@ -23,6 +23,7 @@ from tests.engine.engine import EngineMissing, root_file_system
 pytestmark = [
     pytest.mark.engine,
     pytest.mark.root,
+    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.asyncio(loop_scope="module"),
 ]

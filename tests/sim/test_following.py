@@ -6,6 +6,8 @@ import asyncio
 from collections import Counter
 from copy import deepcopy
 
+import pytest
+
 from swarmlet.api import pb
 from swarmlet.registry.tags import TagCheck
 from swarmlet.store.following import digest_of, follow_status
@@ -276,6 +278,7 @@ async def test_a_registrys_rate_limit_holds_for_all_its_tags_and_the_next_leader
     await until_running(stage, service_id, digest(2))
 
 
+@pytest.mark.slow
 @story()
 async def test_300_services_on_100_tags_ask_100_times_an_interval_spread_out(stage: Scenario) -> None:
     created = [await following(stage, f"s{n}", 0, tag=f"ok:{n % 100}", seconds=30) for n in range(300)]

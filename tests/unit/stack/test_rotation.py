@@ -32,6 +32,8 @@ def crash_with(monkeypatch, swarm: RecordingSwarm, *words: str) -> None:
         return harness.BEHAVIOURS["crash"] if is_bad and not task.one_off else usual(task)
 
     monkeypatch.setattr(harness, "behaviour_of", behaviour_of)
+    # They crash again and again for as long as the swarm is left to settle.
+    monkeypatch.setattr("tests.unit.stack.swarm.SETTLE_SECONDS", 180)
 
 
 def test_new_data_of_a_secret_alone_runs_no_steps_and_that_of_a_config_does() -> None:
