@@ -7,6 +7,7 @@ were made in the namespace.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -97,6 +98,8 @@ class Sandbox:
         self._filter: NftablesFilter | IptablesFilter | None = None
         self._counted: Mapping[Address, Traffic] = {}
         self._beginnings = 0
+        self._without_routers: tuple[object, ...] = ()
+        """The MAC addresses and interfaces with which `_ignore_advertisements` last succeeded."""
 
     def admit(self, network_id: str, address: IPv4Address, address6: IPv6Address | None) -> None:
         """Records that the container has joined the network; the next sync takes it into account."""
@@ -256,13 +259,34 @@ class Sandbox:
             return {}
         # First: it needs no interface, and must not wait for what does.
         isolation = self._isolate(desired, verify=verify)
-        on_ipv6 = {mac_of(own) for of, own in dict(self.callers).items() if of in self.callers6}
-        if on_ipv6:
-            _ignore_advertisements(on_ipv6)
+        self._ignore_advertisements()
         names = int(verify and self._names.repair())
         services = balancer.sync(desired.services, verify=verify)
         back = self._sync_return_paths(desired, verify=verify)
         return {"service": services, "return_path": back, "names": names, "isolation": isolation}
+
+    def _ignore_advertisements(self) -> None:
+        """Makes the interfaces on cluster networks with IPv6, if they exist already, ignore routers.
+
+        There are none there. The managers assign the addresses, so an advertisement (RFC 4861) could only add
+        a route or an address that leads elsewhere. Failures are ignored.
+        """
+        macs = {mac_of(own) for of, own in dict(self.callers).items() if of in self.callers6}
+        if not macs:
+            return
+        with suppress(OSError):
+            # Decoding the links takes milliseconds, and every container is synced at every change.
+            present = (macs, socket.if_nameindex())
+            if present == self._without_routers:
+                return
+            with RouteSocket() as kernel:
+                names = [name for name, link in list_links(kernel).items() if link.mac.hex(":") in macs]
+            for name in names:
+                setting = Path("/proc/sys/net/ipv6/conf", name, "accept_ra")
+                if setting.read_text().strip() != "0":
+                    setting.write_text("0")
+            if len(names) >= len(macs):
+                self._without_routers = present
 
     def _called(self) -> Mapping[Address, Traffic]:
         if self._balancer is None:
@@ -300,19 +324,6 @@ class Sandbox:
         if self._balancer is not None:
             self._balancer.remove()
         self._names.clear()
-
-
-def _ignore_advertisements(macs: Collection[str]) -> None:
-    """Makes these interfaces of the thread's namespace, if they exist already, ignore IPv6 routers.
-
-    There are none on cluster networks. The managers assign the addresses, so an advertisement (RFC 4861)
-    could only add a route or an address that leads elsewhere. Failures are ignored.
-    """
-    with suppress(OSError), RouteSocket() as kernel:
-        for name, link in list_links(kernel).items():
-            setting = Path("/proc/sys/net/ipv6/conf", name, "accept_ra")
-            if link.mac.hex(":") in macs and setting.read_text().strip() != "0":
-                setting.write_text("0")
 
 
 def _has_clients() -> bool:

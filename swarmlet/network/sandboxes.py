@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
 from itertools import product
 from pathlib import Path
+from typing import TypeVar
 
 import structlog
 
@@ -35,8 +36,12 @@ Synced = tuple[Mapping[str, IPv4Address], Mapping[str, int] | BaseException]
 
 OPEN_AGAIN_SECONDS = 5.0
 """How long to wait after the kernel refused to let this process into a container's namespace."""
+AT_ONCE_MAX = 4
+"""How many containers' threads work at a time. They compete with the event loop for the interpreter lock."""
 
 log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
 
 
 class Sandboxes:
@@ -124,9 +129,8 @@ class Sandboxes:
     async def sync(self, *, verify: bool) -> list[Synced]:
         """Makes service addresses in all containers as intended."""
         sandboxes = self.opened()
-        outcomes = await asyncio.gather(
-            *(self._sync_one(sandbox, verify=verify) for sandbox in sandboxes), return_exceptions=True
-        )
+        sync_one = _limited(partial(self._sync_one, verify=verify))
+        outcomes = await asyncio.gather(*map(sync_one, sandboxes), return_exceptions=True)
         return [
             (dict(sandbox.callers), outcome)
             for sandbox, outcome in zip(sandboxes, outcomes, strict=True)
@@ -234,7 +238,7 @@ class VipTraffic:
     ) -> Mapping[tuple[str, str], Traffic]:
         """Totals by `AtAddress`, of existing services that had traffic."""
         requested = [sandbox for sandbox in sandboxes if sandbox.is_open]
-        responses = await asyncio.gather(*map(_called, requested))
+        responses = await asyncio.gather(*map(_limited(_called), requested))
         if not self._totals and not any(responses):
             # Always so with a balancer that has no counters.
             return {}
@@ -247,6 +251,17 @@ class VipTraffic:
         there = set(whose.values())
         self._totals = {of: total for of, total in self._totals.items() if of in there}
         return self._totals
+
+
+def _limited(work: Callable[[Sandbox], Awaitable[T]]) -> Callable[[Sandbox], Awaitable[T]]:
+    """Returns `work`, limited to AT_ONCE_MAX concurrent calls."""
+    turns = asyncio.Semaphore(AT_ONCE_MAX)
+
+    async def in_turn(sandbox: Sandbox) -> T:
+        async with turns:
+            return await work(sandbox)
+
+    return in_turn
 
 
 async def _called(sandbox: Sandbox) -> Mapping[Address, Traffic]:

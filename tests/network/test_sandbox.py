@@ -142,6 +142,30 @@ async def test_routers_are_ignored_on_cluster_networks_with_ipv6_alone(container
         await sandbox.close()
 
 
+async def test_interfaces_are_listed_again_only_when_the_container_has_a_new_one(container, monkeypatch):
+    """Every container is synced whenever another joins, so a node with a hundred would do little else."""
+    own = IPv4Address("10.99.0.1")
+    ip("-n", NAME, "link", "set", "eth0", "address", mac_of(own))
+    sandbox = a_sandbox(container)
+    sandbox.admit("n1", own, IPv6Address("fd00:99::1"))
+    await sandbox.open()
+    try:
+        await sandbox.sync(SandboxSpec, verify=False)
+        with monkeypatch.context() as patch:
+            patch.setattr("swarmlet.network.sandbox.list_links", lambda _: pytest.fail("they were listed"))
+            await sandbox.sync(SandboxSpec, verify=True)
+
+        # As the engine plugs it in again: the address comes after the interface.
+        ip_batch(NAME, ["link del eth0", "link add eth0 type bridge"])
+        await sandbox.sync(SandboxSpec, verify=False)
+        ip("-n", NAME, "link", "set", "eth0", "address", mac_of(own))
+        await sandbox.sync(SandboxSpec, verify=False)
+
+        assert await sandbox.run(Path("/proc/sys/net/ipv6/conf/eth0/accept_ra").read_text) == "0\n"
+    finally:
+        await sandbox.close()
+
+
 class Uncounted(NftablesBalancer):
     def traffic(self) -> Mapping[Address, Traffic]:
         raise BalancerFailed("no counters")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import errno
 from collections.abc import Mapping
 from dataclasses import replace
@@ -29,6 +30,29 @@ async def test_nothing_is_touched_before_the_first_table(node: Node) -> None:
     await asyncio.sleep(0.2)
 
     assert not node.overlays.syncs.is_set()
+
+
+async def test_few_containers_are_synced_at_once_however_many_there_are(node, monkeypatch) -> None:
+    """Each has a thread. A hundred at work would starve the event loop, and the node would be marked Down."""
+    at_once, busy = [], set()
+
+    class Counted(Container):
+        is_up = True
+
+        async def sync(self, desired, *, verify):
+            busy.add(self)
+            at_once.append(len(busy))
+            await asyncio.sleep(0)
+            busy.discard(self)
+            return {}
+
+    containers = (await joined(node, monkeypatch, Counted))._sandboxes
+    (first,) = containers.opened()
+    containers._by_path.update({str(n): copy.copy(first) for n in range(99)})
+
+    assert len(await containers.sync(verify=True)) == 100
+
+    assert 1 < max(at_once) <= 4
 
 
 def encrypted_table() -> EndpointTable:
