@@ -80,6 +80,12 @@ def _is_covering(path: Path) -> bool:
     return any(path.is_relative_to(os.path.normpath(UNIT / name)) for name in COVERING)
 
 
+@pytest.fixture
+def tmp_path(tmp_path_factory):
+    """Pytest's own has the names of the user and the test in it, and can be too long for sockets."""
+    return tmp_path_factory.mktemp("t")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield

@@ -299,8 +299,9 @@ def test_ctrl_c_while_a_command_is_imported_ends_it_in_silence(
 def test_ctrl_c_shows_no_code_of_a_command_whenever_it_comes() -> None:
     """Only the interpreter's own start may answer with a traceback: nothing of the program runs yet."""
     ends, seconds = [_interrupted(0)], 0.0
-    # Until one has ended before it was interrupted, which takes longer beside other work.
-    while ends[-1][0] != 0:
+    # Until one has ended before it was interrupted, which takes longer beside other work. A starting
+    # interpreter can lose the signal, so an early success does not count.
+    while seconds < 5 and (ends[-1][0] != 0 or (130, "") not in ends):
         seconds = 1.08 * seconds + 0.002
         ends.append(_interrupted(seconds))
 

@@ -20,9 +20,17 @@ LINUX = {"sys_platform": "linux", "platform_machine": "x86_64"}
 INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
 
 
+def statements(node):
+    """Like `ast.walk`, but without the expressions, which are most of a tree."""
+    yield node
+    for part in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for inner in getattr(node, part, ()):
+            yield from statements(inner)
+
+
 def imported_by(*directories):
     for file in (file for each in directories for file in (ROOT / each).rglob("*.py")):
-        for node in ast.walk(ast.parse(file.read_bytes())) if "node_modules" not in file.parts else ():
+        for node in statements(ast.parse(file.read_bytes())) if "node_modules" not in file.parts else ():
             if isinstance(node, ast.Import):
                 yield from (alias.name.partition(".")[0] for alias in node.names)
             elif isinstance(node, ast.ImportFrom) and not node.level:
