@@ -144,15 +144,16 @@ def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majori
     to_0_2 = ("upgrade", "--limit", "node2", "--extra-vars", "swarmlet_version=0.2.0")
 
     downgrade = site.play(*to_0_2, status=2)
-    site.machines.power_off(["node3"])
-    until(lambda: "node3 Down Active manager" in site.nodes("node1"), "node3 is down")
+    # The first of the inventory, which the playbook must not ask then.
+    site.machines.power_off(["node1"])
+    until(lambda: "node1 Down Active manager" in site.nodes("node3"), "node1 is down")
     settings = "swarmlet_allow_downgrade=true swarmlet_patience_seconds=1"
     without_majority = site.play(*to_0_2, "--extra-vars", settings, status=2)
-    site.machines.boot("node3")
+    site.machines.boot("node1")
 
-    assert "node2 has the newer version" in downgrade and "node3 is not Ready" in without_majority
+    assert "node2 has the newer version" in downgrade and "node1 is not Ready" in without_majority
     assert site.machines.run("node2", "readlink", "/opt/swarmlet/current") == before
-    until(lambda: site.nodes("node1") == WHOLE, "node3 is back")
+    until(lambda: site.nodes("node3") == WHOLE, "node1 is back")
 
 
 def test_a_machine_that_lost_power_comes_back_by_itself(site: Site) -> None:
@@ -164,9 +165,19 @@ def test_a_machine_that_lost_power_comes_back_by_itself(site: Site) -> None:
     assert site.nodes("node3") == WHOLE
 
 
+def test_a_worker_is_removed_while_a_manager_is_off(site: Site) -> None:
+    site.machines.power_off(["node1"])
+    until(lambda: "node1 Down Active manager" in site.nodes("node3"), "node1 is down")
+
+    site.play("remove", "--limit", "node4", "--extra-vars", "confirm=yes")
+
+    site.machines.boot("node1")
+    until(lambda: site.nodes("node3") == WHOLE - {"node4 Ready Active worker"}, "the managers are left")
+
+
 def test_a_removed_node_is_forgotten_and_leaves_no_file(site: Site, at_first: dict[str, set[str]]) -> None:
     site.play("remove", "--limit", "node3", "--extra-vars", "confirm=yes")
 
-    assert site.nodes("node1") == WHOLE - {"node3 Ready Active manager"}
+    assert site.nodes("node1") == {"node1 Ready Active manager", "node2 Ready Active manager"}
     assert traces(site, "node3") == at_first["node3"]
     assert site.containers("node3") == set()

@@ -7,13 +7,17 @@
   # It may be gone already.
   failed_when: false
 
+- name: Find the managers that answer
+  ansible.builtin.include_tasks: seed.yml
+
 - name: Take the node out of its swarm
   when: swarmlet_info.rc == 0 and swarmlet_node.Swarm.LocalNodeState != 'inactive'
   vars:
     swarmlet_node: "{{ swarmlet_info.stdout | from_json }}"
     swarmlet_staying: "{{ groups['managers'] | difference(ansible_play_hosts_all) }}"
     # Nobody stays when the whole swarm goes, but Ansible wants a host also of a task that it skips.
-    swarmlet_witness: "{{ swarmlet_staying | first | default(inventory_hostname) }}"
+    swarmlet_witness: >-
+      {{ (swarmlet_staying | intersect(swarmlet_answering) or swarmlet_staying) | first | default(inventory_hostname) }}
   block:
     - name: Have the others go on without it
       when: swarmlet_staying != []

@@ -1,6 +1,6 @@
 ---
-# Sets `swarmlet_seed`, a manager of the inventory that is in a swarm, or "" when none is; and
-# `swarmlet_unsure`, those that did not say whether they are in one.
+# Sets `swarmlet_answering`, the managers of the inventory that are in a swarm; `swarmlet_seed`, the first of
+# them, or ""; and `swarmlet_unsure`, those that did not say whether they are in one.
 - name: Ask all managers, whatever this run is limited to, whether they are in a swarm
   ansible.builtin.command: swarmlet system info --format json
   delegate_to: "{{ item }}"
@@ -16,6 +16,7 @@
 
 - name: Choose one that is
   ansible.builtin.set_fact:
+    swarmlet_answering: "{{ swarmlet_members }}"
     swarmlet_seed: "{{ swarmlet_members | first | default('') }}"
     swarmlet_unsure: "{{ groups['managers'] | difference(swarmlet_members + swarmlet_outside + swarmlet_bare) }}"
   vars:

@@ -26,6 +26,9 @@
       is_current: "{{ swarmlet_current.stat.lnk_source | basename == swarmlet_release }}"
       may_downgrade: "{{ swarmlet_allow_downgrade | bool }}"
 
+- name: Find the managers that answer
+  ansible.builtin.include_tasks: seed.yml
+
 - name: Plan once for all hosts
   run_once: true
   block:

@@ -28,7 +28,7 @@ swarmlet_peers: >-
       + (swarmlet_data_paths or '').split()) | unique | list }}
 
 # Who is asked of this node while its own daemon may be away.
-swarmlet_witness: "{{ groups['managers'] | difference([inventory_hostname]) | first | default(inventory_hostname) }}"
+swarmlet_witness: "{{ swarmlet_answering | reject('equalto', inventory_hostname) | first | default(inventory_hostname) }}"
 
 # What `remove` takes away, besides man pages. Most of it is left only by release 0.1, which has no `uninstall`.
 swarmlet_files:
