@@ -46,7 +46,11 @@ REASONS: Final = (
     (r".*--filter nothing=1", "nvalid filter", "in the words of newer engines"),
     (r"service ps .* job", "job", "Docker numbers them from 0, which reads as a node's id"),
     (r"service ps .* lost", "no suitable node", "says which constraint"),
-    (r"node ps", r"^<short id>( <id>\..* Complete Complete|$)", "Docker keeps the tasks of removed jobs"),
+    (
+        r"node ps",
+        r"^<short id>( (\\_ )?<id>\..* Complete Complete|$)",
+        "Docker keeps the tasks of removed jobs",
+    ),
     (r"node ls .*name=", "<id>", "Docker does not find a manager that was demoted"),
     (r"service create .*-job", "job progress: waiting", "said only while there are no tasks yet"),
     (r"node inspect", r"[sS]warmlet|FeatureLevel", "what only this swarm has"),
