@@ -73,6 +73,7 @@ class Init:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._pids: dict[str, int] = {}
+        self._has_sighup = False
         self._signals, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         for number in (signal.SIGCHLD, signal.SIGHUP):
@@ -85,14 +86,18 @@ class Init:
         """
         self._start_services(is_boot=True)
         while True:
-            if signal.SIGHUP in self._await_signals(None):
-                try:
-                    self._start_services(is_boot=False)
-                except ServiceFailed as error:
-                    _log(str(error))
+            while not self._has_sighup:
+                self._await_signals(None)
+            self._has_sighup = False
+            try:
+                self._start_services(is_boot=False)
+            except ServiceFailed as error:
+                _log(str(error))
 
     def _start_services(self, *, is_boot: bool) -> None:
         for service in Plan.load(self._directory).services:
+            while service.name in self._pids and _is_ending(self._pids[service.name]):
+                self._await_signals(_POLL_SECONDS)
             if service.name not in self._pids and (service.socket or is_boot):
                 self._start(service)
             if service.images:
@@ -125,11 +130,10 @@ class Init:
             if time.monotonic() > deadline:
                 raise ServiceFailed(f"{service.name} did not start within {SERVICE_TIMEOUT_SECONDS:.0f} s")
 
-    def _await_signals(self, seconds: float | None) -> bytes:
-        """Returns the numbers of the signals received; reaps processes that have ended."""
-        came = b""
+    def _await_signals(self, seconds: float | None) -> None:
+        """Reaps processes that have ended, and notes a SIGHUP: one may come while services start."""
         if select.select([self._signals], [], [], seconds)[0]:
-            came = os.read(self._signals, 4096)
+            self._has_sighup |= signal.SIGHUP in os.read(self._signals, 4096)
         while True:
             try:
                 pid, _ = os.waitpid(-1, os.WNOHANG)
@@ -138,7 +142,11 @@ class Init:
             if pid == 0:
                 break
             self._pids = {name: each for name, each in self._pids.items() if each != pid}
-        return came
+
+
+def _is_ending(pid: int) -> bool:
+    """Whether a child's main thread has ended. It looks dead then, but can be reaped only with its last."""
+    return not Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
 def _accepts(path: str) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -73,6 +75,13 @@ class Commands:
 
     def lab(self, *words: str, fails: bool = False) -> str:
         return self.swarmlet("lab", *words, fails=fails)
+
+    def kill_daemon(self, node: str, number: int = signal.SIGKILL) -> None:
+        """Signals the daemon alone, and returns when its last thread has ended: the node's tasks go on."""
+        for pid in cluster.Lab.load(self.directory).daemon_pids(node):
+            with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(pid)) as process:
+                os.kill(pid, number)
+                assert wait([process], COMMAND_TIMEOUT_SECONDS), f"the daemon of {node} does not end"
 
     def channel(self, node: str) -> grpc.Channel:
         """For generated stubs: asks without a command's start, which costs more than all else."""

@@ -1,9 +1,6 @@
 """The daemons of a lab of hosts."""
 
-import os
-import signal
-
-from swarmlet.lab import cluster, hostinit
+from swarmlet.lab import hostinit
 from tests.e2e.conftest import Commands
 
 
@@ -14,8 +11,5 @@ def restart_daemon(lab: Commands, node: str, *flags: str) -> None:
     (daemon,) = (service for service in plan.services if service.name == "daemon")
     daemon.command.extend(flags)
     plan.save(directory)
-    running = cluster.Lab.load(lab.directory)
-    for pid in running.daemon_pids(node):
-        os.kill(pid, signal.SIGKILL)
-    lab.until(lambda: not running.daemon_pids(node), "the daemon's end")
+    lab.kill_daemon(node)
     lab.lab("start", node)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import signal
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -149,7 +148,7 @@ def test_the_root_is_rotated_under_load_without_losing_a_request_or_a_task(serve
 
 def test_a_rotation_outlives_the_leader_that_began_it(served: Commands) -> None:
     before, tasks = trusted(served), task_ids(served)
-    here, leader = Lab.load(served.directory), served.leader()
+    leader = served.leader()
     bystander = "worker1"
     served.host = served.status()[next(n for n in served.status() if n not in (leader, bystander))]["host"]
     # Nobody is Down for so short a time, and has his tasks replaced.
@@ -158,9 +157,7 @@ def test_a_rotation_outlives_the_leader_that_began_it(served: Commands) -> None:
     served.lab("pause", bystander)
 
     served.swarmlet("swarm", "ca", "--rotate", "--detach")
-    for pid in here.daemon_pids(leader):
-        os.kill(pid, signal.SIGKILL)
-    served.until(lambda: not here.daemon_pids(leader), "the leader dead")
+    served.kill_daemon(leader)
     served.lab("resume", bystander)
     served.until(lambda: served.leader() != leader, "another leader")
     served.lab("start", leader)
@@ -177,16 +174,14 @@ def test_a_rotation_waits_for_a_node_that_is_down_and_lets_others_join(
 ) -> None:
     before = trusted(served)
     served.swarmlet("swarm", "update", "--dispatcher-heartbeat", "2s")
-    here = Lab.load(served.directory)
-    for pid in here.daemon_pids("worker1"):
-        os.kill(pid, signal.SIGKILL)
+    served.kill_daemon("worker1")
     served.until(lambda: state_of(served, "worker1") == "Down", "the node down")
 
     served.swarmlet("swarm", "ca", "--rotate", "--detach")
     # With the token that is shown, on a machine that knows nothing yet.
     joined = daemons.ready("manager3")
     token = served.swarmlet("swarm", "join-token", "-q", "worker").strip()
-    join(joined, token, here.layout.node("manager2").cluster_address)
+    join(joined, token, Lab.load(served.directory).layout.node("manager2").cluster_address)
 
     assert "waiting for worker1 (down)" in warning_of(served, "swarm", "ca")
     assert trusted(served) == before

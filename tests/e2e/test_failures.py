@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from pathlib import Path
 
 from swarmlet.lab import processes
@@ -52,14 +50,11 @@ def test_a_killed_daemon_adopts_its_tasks_when_it_is_started_again(lab: Commands
     lab.create("kept", replicas=3)
     here = Lab.load(lab.directory)
     victim = next(name for name in lab.status() if name != lab.leader())
-    daemons = here.daemon_pids(victim)
     sleepers = _sleepers(here, victim)
     tasks = {task["ID"] for task in lab.tasks("kept")}
     assert len(sleepers) == 1
 
-    for pid in daemons:
-        os.kill(pid, signal.SIGKILL)
-    lab.until(lambda: not here.daemon_pids(victim), "the daemon dead")
+    lab.kill_daemon(victim)
     lab.lab("start", victim)
 
     lab.until(lambda: lab.status()[victim]["state"] == "Ready", "the node back")

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from pathlib import Path
 
-from swarmlet.lab.cluster import Lab
 from tests.e2e.conftest import Commands
 
 
@@ -52,8 +49,7 @@ def test_a_job_goes_on_through_the_death_of_the_leader_and_repeats_nothing(
     )
     lab.until(lambda: ledger.exists() and len(ledger.read_text().split()) == 4, "a third of the work")
 
-    for pid in Lab.load(lab.directory).daemon_pids(leader):
-        os.kill(pid, signal.SIGKILL)
+    lab.kill_daemon(leader)
     lab.use_live_manager()
     go.touch()
 

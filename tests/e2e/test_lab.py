@@ -270,9 +270,8 @@ def _node_status(lab: Commands, name: str) -> str:
 
 def test_a_daemon_that_ended_by_itself_shows_as_killed(lab: Commands) -> None:
     node = layout.load(lab.directory).node("manager3")
-    (daemon,) = cluster.Lab.load(lab.directory).daemon_pids("manager3")
 
-    os.kill(daemon, signal.SIGTERM)
+    lab.kill_daemon("manager3", signal.SIGTERM)
 
     lab.until(lambda: lab.status()["manager3"]["state"] == "killed", "the node gone")
     assert not node.socket.exists()

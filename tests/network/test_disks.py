@@ -5,7 +5,6 @@ import io
 import json
 import os
 import shutil
-import signal
 import subprocess
 import tarfile
 from contextlib import suppress
@@ -194,9 +193,7 @@ def test_small_disk_lives_through_updates_and_the_rollback_needs_no_registry(hos
     records = host.hosts.layout.node("worker1").state_dir / "worker" / "images.json"
     lab.until(lambda: "98" in json.dumps(json.loads(records.read_text())["settings"]), "saved settings")
     lab.lab("pause", "manager1")
-    for pid in host.hosts.daemon_pids("worker1"):
-        os.kill(pid, signal.SIGKILL)
-    lab.until(lambda: not host.hosts.daemon_pids("worker1"), "the daemon's end")
+    lab.kill_daemon("worker1")
     host.fill(99)
     host.run("kill -HUP 1")
     lab.until(lambda: host.images() == {1001, UPDATES - 1, UPDATES}, "only the needed images", timeout=90)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import os
 import shutil
 import signal
 import tarfile
@@ -87,11 +86,6 @@ class Host:
         """The status of a request for the swarm's services at a container's socket, or the error."""
         pid = self.engine.inspect_container(self.container(name))["State"]["Pid"]
         return self.on("python3", "-c", ASK, str(pid), path, str(user), str(group))
-
-    def stop_daemon(self, number: int) -> None:
-        (pid,) = self.lab.daemon_pids(NODE)
-        os.kill(pid, number)
-        self.until(lambda: not self.lab.daemon_pids(NODE), "the daemon's end")
 
     def page(self, name: str) -> str:
         request = urllib.request.Request(f"http://{self.node.address}/", headers={"Host": name})
@@ -206,7 +200,7 @@ def test_clients_wait_through_a_restart_of_the_daemon_and_containers_keep_their_
     before = [host.container(name) for name in names]
     client = docker.APIClient(f"unix://{host.node.docker_socket}", version="1.41", timeout=WAIT_SECONDS)
 
-    host.stop_daemon(number)
+    host.commands.kill_daemon(NODE, number)
     with closing(client), ThreadPoolExecutor() as pool:
         of_docker = pool.submit(client.services)
         of_swarmlet = pool.submit(host.commands.swarmlet, "--timeout", "80s", "service", "ls")
@@ -239,7 +233,7 @@ def test_at_boot_the_socket_is_there_before_the_engine_starts_containers(host: H
 def test_a_task_is_replaced_if_its_socket_was(host: Host) -> None:
     before, other = host.container("agent"), host.container("bare")
 
-    host.stop_daemon(signal.SIGTERM)
+    host.commands.kill_daemon(NODE, signal.SIGTERM)
     shutil.rmtree(host.node.directory / "swarmlet.d")
     host.node.docker_socket.unlink()
     host.commands.lab("start", NODE)

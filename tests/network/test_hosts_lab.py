@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -188,8 +187,7 @@ def test_a_job_does_all_of_its_work_once_through_the_death_of_its_leader(
     ledger = tmp_path / "ledger"
     lab.commands.until(lambda: ledger.exists() and len(ledger.read_text().split()) == 4, "some of the work")
 
-    for pid in lab.here.daemon_pids(leader):
-        os.kill(pid, signal.SIGKILL)
+    lab.commands.kill_daemon(leader)
     lab.commands.use_live_manager()
     (tmp_path / "go").touch()
 

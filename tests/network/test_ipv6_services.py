@@ -98,8 +98,8 @@ def test_the_setting_applies_at_once_and_replaces_no_task(lab):
 
 def test_a_new_daemon_serves_ipv6_again_without_a_manager(lab):
     worker = addresses(lab)[1]
-    lab.kill_daemon("manager1")
-    lab.kill_daemon("worker1")
+    lab.commands.kill_daemon("manager1")
+    lab.commands.kill_daemon("worker1")
     with pytest.raises(ConnectionError):
         socket.create_connection((worker, PLAIN), timeout=20).recv(1)
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import socket
 import subprocess
 import threading
@@ -75,10 +73,6 @@ class Site:
 
     def host_address(self, node: str) -> str:
         return cluster.Lab.load(self.commands.directory).layout.node(node).address
-
-    def kill_daemon(self, node: str) -> None:
-        for pid in cluster.Lab.load(self.commands.directory).daemon_pids(node):
-            os.kill(pid, signal.SIGKILL)
 
     def resolve(self, service: str, name: str) -> int | None:
         """The response code; None if nobody answers."""
@@ -155,7 +149,7 @@ def site() -> Iterator[Site]:
         # Tasks stay where they are while a daemon is down.
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "60s")
         with mock_nameserver(made):
-            made.kill_daemon(WORKER)
+            commands.kill_daemon(WORKER)
             commands.lab("start", WORKER)
             create_services(commands)
             yield made
@@ -259,7 +253,7 @@ def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: Site, rul
 
 
 def test_the_dns_fallback_gives_no_outside_names_either(site: Site) -> None:
-    site.kill_daemon(WORKER)
+    site.commands.kill_daemon(WORKER)
 
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
@@ -273,7 +267,7 @@ def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: S
     site.commands.lab("start", WORKER)
     site.commands.until(lambda: redirects().isdisjoint(before), "queries go to the new daemon")
 
-    site.kill_daemon(WORKER)
+    site.commands.kill_daemon(WORKER)
 
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 

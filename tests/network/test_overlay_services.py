@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
-import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -15,7 +13,6 @@ import docker
 import pytest
 
 from swarmlet.api import networks
-from swarmlet.lab import cluster
 from tests.e2e.conftest import Commands, running_hosts
 from tests.network.overlaying import has_esp
 
@@ -97,10 +94,6 @@ class Overlay:
 
     def task_ids(self, *services: str) -> list[str]:
         return sorted(str(task["ID"]) for service in services for task in self.commands.tasks(service))
-
-    def kill_daemon(self, node: str) -> None:
-        for pid in cluster.Lab.load(self.commands.directory).daemon_pids(node):
-            os.kill(pid, signal.SIGKILL)
 
     def virtual_ip(self) -> str:
         (found,) = self.addresses("web")
@@ -414,7 +407,7 @@ def test_a_lone_task_that_starts_first_moves_without_a_lost_request(lab: Overlay
 def test_traffic_and_names_go_on_without_any_manager(lab: Overlay) -> None:
     before = lab.task_ids("web", "db")
     vip = lab.virtual_ip()
-    lab.kill_daemon("manager1")
+    lab.commands.kill_daemon("manager1")
 
     assert len(set(lab.answers("web", 6))) == len(NODES)
     assert lab.addresses("web") == [vip]
@@ -426,7 +419,7 @@ def test_traffic_and_names_go_on_without_any_manager(lab: Overlay) -> None:
     )
 
     # And with a worker's daemon that is gone and comes back, with nobody to tell it anything.
-    lab.kill_daemon("worker1")
+    lab.commands.kill_daemon("worker1")
     assert len(set(lab.answers(vip, 6))) == len(NODES)
     lab.commands.until(lambda: lab.addresses("web") == [vip], "its deputy answers")
     assert "Name:\tshop" in in_probe(lab, "busybox nslookup shop")

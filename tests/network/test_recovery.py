@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -13,7 +12,6 @@ from ipaddress import IPv4Network
 import docker
 import pytest
 
-from swarmlet.lab import cluster
 from tests import cli_runner
 from tests.e2e.conftest import Commands, running_hosts
 
@@ -89,10 +87,6 @@ class Site:
             ).stdout
         )
         return [each for each in output["findings"] if each["severity"] == "problem"]
-
-    def kill_daemon(self, node):
-        for pid in cluster.Lab.load(self.commands.directory).daemon_pids(node):
-            os.kill(pid, signal.SIGKILL)
 
     def join(self):
         token = self.swarmlet("swarm", "join-token", "-q", "worker").strip()
@@ -234,7 +228,7 @@ def test_containers_that_restart_always_are_back_after_a_boot_and_stopped_ones_a
 def test_a_host_that_joins_with_a_new_state_directory_loses_what_its_earlier_node_left(site):
     former = site.swarmlet("node", "inspect", "-f", "{{.ID}}", WORKER).strip()
     task = site.container("web", WORKER)
-    site.kill_daemon(WORKER)
+    site.commands.kill_daemon(WORKER)
     state = site.commands.directory / WORKER / "state"
     state.rename(state.with_name("former"))
     site.swarmlet("node", "rm", "--force", WORKER)
