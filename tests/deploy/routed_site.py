@@ -50,6 +50,9 @@ class Load:
 class RoutedSite:
     client: Client
     pebble: object
+    path: str = "/passwd"
+    content: bytes = b"web:x:100"
+    """What the page at that path must contain."""
 
     def host(self, name):
         return f"root@{self.client.machines.address(name)}"
@@ -78,9 +81,9 @@ class RoutedSite:
             with closing(http.client.HTTPConnection(SHOP)) as connection:
                 plain = socket.create_connection((self.client.machines.address(name), 443), timeout=20)
                 connection.sock = context.wrap_socket(plain, server_hostname=SHOP)
-                connection.request("GET", "/passwd")
+                connection.request("GET", self.path)
                 response = connection.getresponse()
-                return "" if b"web:x:100" in response.read() else f"status {response.status}"
+                return "" if self.content in response.read() else f"status {response.status}"
         except (OSError, http.client.HTTPException) as error:
             return repr(error)
 

@@ -1,22 +1,27 @@
 """docs/how-to/migrate.md: a real Docker swarm becomes one of Swarmlet, while its database is written to.
 
-Every command is killed in the middle at least once. The tests run in order. The database publishes its port
-in host mode, as Docker's routing mesh needs IPVS in this machine's kernel.
+Every command is killed in the middle at least once. From the import on, clients request the site through a
+route. The tests run in order. The database publishes its port in host mode, as Docker's routing mesh needs
+IPVS in this machine's kernel.
 """
 
 import base64
 import json
+import shlex
 import subprocess
 import urllib.request
 from contextlib import suppress
 
 import pytest
 
+from swarmlet.lab import router_image
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
+from tests.deploy.routed_site import SHOP, RoutedSite
 from tests.deploy.site import until, why_not
 from tests.engine.engine import EngineMissing
-from tests.network import postgres
+from tests.network import postgres, traefik
+from tests.pebble import machine_address, running_pebble
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 
@@ -58,11 +63,12 @@ MOVE = f"{SHARED_KERNEL} --leave-docker-swarm"
 
 @pytest.fixture(scope="module")
 def client():
-    if reason := why_not("sshd", "ssh", "dockerd", "docker"):
+    if reason := why_not("sshd", "ssh", "dockerd", "docker", "pebble"):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         try:
             postgres.write_image(client.directory / "shop.tar")
+            router_image.write(traefik.program(), client.directory / "traefik.tar")
         except EngineMissing as reason:
             pytest.skip(str(reason))
         for name, text in FILES.items():
@@ -82,6 +88,20 @@ def writer(client):
         # From now on both swarms could start the database on any host, with an empty volume.
         client.sh("host1", "for each in host1 host3; do docker node update --label-add disk=ssd $each; done")
         yield writer
+
+
+@pytest.fixture(scope="module")
+def site(client, writer):
+    """A route to the imported web service, which the first host serves."""
+    with running_pebble(machine_address(client.machines.address("host1"))) as pebble:
+        pebble.point(SHOP, client.machines.address("host1"))
+        for name in HOSTS:
+            client.sh(name, "docker load", (client.directory / "traefik.tar").read_bytes())
+        client.swarmlet(f"swarm update --router-image {router_image.IMAGE} {shlex.join(pebble.flags)}")
+        client.swarmlet(f"service update --route-add {SHOP}:80 shop_web")
+        site = RoutedSite(client, pebble, "/motd", b"hello")
+        site.wait_until_served("host1")
+        yield site
 
 
 def start_docker_swarm(client, names):
@@ -175,12 +195,14 @@ def test_imported_services_with_data_wait_for_their_hosts(client, writer):
     assert hosts_with_data(client) == ["host2"]
 
 
-def test_the_database_moves_with_its_host(client, writer):
+def test_the_database_moves_with_its_host(client, writer, site):
     command = f"node add {MOVE} {host(client, 'host2')}"
-    interrupt(client, command, "stopping shop_db", "demoting", "joined the swarm")
 
-    output = client.swarmlet(command)
+    with site.load("host1") as load:
+        interrupt(client, command, "stopping shop_db", "demoting", "joined the swarm")
+        output = client.swarmlet(command)
 
+    assert load.failures == [] and load.served["host1"] > 10
     assert "Now running in Swarmlet: shop_db" in output
     wait_for_rows(writer)
     assert "0/0" in client.sh("host3", "docker service ls --filter name=shop_db")
@@ -188,12 +210,16 @@ def test_the_database_moves_with_its_host(client, writer):
     assert hosts_with_data(client) == ["host2"]
 
 
-def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer):
+def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer, site):
     command = f"node add {MOVE} {host(client, 'host3')}"
-    interrupt(client, command, "draining", "left Docker's swarm")
+    site.wait_until_served("host2")
 
-    output = client.swarmlet(command)
+    with site.load("host1", "host2") as load:
+        interrupt(client, command, "draining", "left Docker's swarm")
+        output = client.swarmlet(command)
 
+    assert load.failures == [] and min(load.served["host1"], load.served["host2"]) > 10
+    site.wait_until_served("host3")
     assert "all services run in Swarmlet" in output
     acknowledged = set(writer.acknowledged)
     database = postgres.Writer([client.machines.address("host2")])
@@ -208,7 +234,8 @@ def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer):
         assert SECRET not in client.sh(name, "journalctl -a")
 
 
-def test_deploying_the_same_file_changes_nothing(client, writer):
+def test_deploying_the_same_file_changes_nothing(client, writer, site):
+    client.swarmlet(f"service update --route-rm {SHOP} shop_web")
     inspect = "service inspect shop_db shop_web shop_files"
     before = [each["Version"] for each in json.loads(client.swarmlet(inspect))]
 
