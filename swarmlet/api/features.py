@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 4
+FEATURE_LEVEL = 5
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -30,6 +30,7 @@ node's description says which level its version knows.
 4: secrets and configs that change with their services; secrets as variables; single writers; backups of
    volumes; files of Compose projects; pushed images; options of routes, trusted proxies, wildcards, the DNS
    challenge and external account binding.
+5: project folders that keep what tasks write; backups of databases, and their rehearsals.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -50,6 +51,8 @@ ROUTE_TRAFFIC_LEVEL = 4
 """The router's access log and login, routes that move between services, and hooks under routed names."""
 PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""
+PROJECT_FOLDERS_LEVEL = 5
+DATABASE_BACKUPS_LEVEL = 5
 
 
 class VersionTooOld(FailedPrecondition):
