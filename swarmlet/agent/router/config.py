@@ -53,6 +53,7 @@ _TRANSPORT: Final = {
 }
 
 Json = dict[str, Any]
+Tasks = list[tuple[pb.TaskEndpoint, str]]
 
 
 @dataclass(frozen=True)
@@ -78,10 +79,10 @@ def traefik_config(
     transports: Json = {"tasks": _TRANSPORT}
     options = OptionTranslator(table, access, routers, middlewares)
     hosts = _host_rules(route.host for service in table.services for route in real_routes(service))
-    for route, tasks in _serving_services(table):
+    for route, service_name, tasks in _serving_services(table):
         name = traefik_name(route)
         options.add_route(route, hosts[route.host], _router(route, hosts[route.host], name))
-        services[name] = _route_balancer(route, tasks, transports)
+        services[name] = _route_balancer(route, service_name, tasks, transports)
     # One rule for all names: Traefik builds every rule again at every change.
     is_routed = _any_host(hosts)
     if hosts:
@@ -209,8 +210,8 @@ def _refuse_dot_segments(routers: Json, middlewares: Json) -> None:
     routers["https:dots"] = router | {"entryPoints": ["https"], "tls": {}}
 
 
-def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, list[tuple[pb.TaskEndpoint, str]]]]:
-    """Yields each route with the active tasks of its service.
+def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, str, Tasks]]:
+    """Yields each route with the name and the active tasks of its service.
 
     While a route moves, two services have it. The one with tasks for it serves; of two such, the guarded one.
     """
@@ -220,12 +221,12 @@ def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, list[tup
         for route in real_routes(service):
             serves = not route.target_port or any(target_in_endpoint(route, task) for task, _ in tasks)
             rank = (serves, is_guarded(route), service.service_id)
-            candidates[route_name(route)].append((rank, route, tasks))
+            candidates[route_name(route)].append((rank, route, service.service_name, tasks))
     for each in candidates.values():
         yield max(each, key=itemgetter(0))[1:]
 
 
-def _route_balancer(route: pb.Route, tasks: Iterable[tuple[pb.TaskEndpoint, str]], transports: Json) -> Json:
+def _route_balancer(route: pb.Route, service_name: str, tasks: Tasks, transports: Json) -> Json:
     """Returns the balancer of a route, and adds the transport that it needs."""
     urls = [
         f"{_scheme(route, task, port)}://{address}:{port}"
@@ -238,7 +239,10 @@ def _route_balancer(route: pb.Route, tasks: Iterable[tuple[pb.TaskEndpoint, str]
         # Tasks have no certificate for their addresses, which the swarm assigns.
         transports[name] = _TRANSPORT | {"insecureSkipVerify": True, "serverName": route.host.lstrip("*.")}
     if route.options.sticky:
-        service["loadBalancer"]["sticky"] = {"cookie": {"secure": True, "httpOnly": True, "sameSite": "lax"}}
+        # The cookie's value stands for a task's address and port, so routes to the same ones can share it.
+        digest = hashlib.sha256(f"{service_name}:{route.target_port}".encode()).hexdigest()
+        cookie = {"name": f"_{digest[:8]}", "secure": True, "httpOnly": True, "sameSite": "lax"}
+        service["loadBalancer"]["sticky"] = {"cookie": cookie}
     return service
 
 

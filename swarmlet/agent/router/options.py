@@ -9,11 +9,20 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from swarmlet.agent.router.user_headers import (
+    PASS,
+    PASS_PATH,
+    PASS_ROUTER,
+    USER_HEADER,
+    any_spelling,
+    removing,
+    user_headers,
+)
 from swarmlet.api import pb
 from swarmlet.api.routes.older_nodes import is_guarded, real_routes
 from swarmlet.api.routes.router import AGENT_ENTRY_POINT, AGENT_PORT
@@ -21,17 +30,21 @@ from swarmlet.api.routes.spec import PATH_LENGTH_MAX, route_name
 from swarmlet.network.table import EndpointTable
 
 PRIORITY_STEP: Final = 4
-"""Between the priorities of routes. A route also uses the one above its own, and the one below."""
+"""Between the priorities of routes. A route also uses the three above its own, and the one below."""
 UNAVAILABLE: Final = "route:unavailable"
 """A service without servers."""
 REFUSE: Final = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
 """A middleware that responds 403, since no client has this address."""
-USER_HEADER: Final = "X-Forwarded-User"
 
 _PRIORITY_ABOVE_ROUTES: Final = PRIORITY_STEP * (PATH_LENGTH_MAX + 2)
 _PASSWORDS: Final = "passwords:"
 _RECORD: Final = "agent:options"
 _SLASH: Final = r"(/|\\|%2f|%5c)"
+_PARAMETERS: Final = "(;|%3b)"
+_SEGMENT_END: Final = rf"\s*({_SLASH}|{_PARAMETERS}|%3f|%23|\x00|$)"
+"""Also what ends a path for servers that trim it, or decode it before they split it."""
+_ROOT: Final = {"redirectRegex": {"regex": "^(https?://[^/?]*)[^?]*", "replacement": "${1}/"}}
+"""A middleware that lets only the target / pass, with its query."""
 # Traefik lets a trusted proxy set these, and most proxies pass on what their client has sent.
 _FORGEABLE: Final = ("X-Forwarded-Host", "X-Forwarded-Method", "X-Forwarded-Prefix", "X-Forwarded-Uri")
 
@@ -64,6 +77,15 @@ class OptionTranslator:
             for route in reversed(real_routes(service))
             if owners[route_name(route)] == 1
         }
+        self._user_headers: defaultdict[str, set[str]] = defaultdict(set)
+        self._beside_guards: set[str] = set()
+        for routes in map(real_routes, table.services):
+            guards = sum(map(is_guarded, routes))
+            self._beside_guards |= {route_name(route) for route in routes if guards > is_guarded(route)}
+            # A task cannot tell through which of its routes a request has come.
+            names = {name for route in routes for name in user_headers(route)}
+            for route in routes:
+                self._user_headers[route_name(route)] |= names
         self._from_proxy = " || ".join(f"ClientIP(`{each}`)" for each in access.trusted_proxies)
 
     def add_route(self, route: pb.Route, host_rule: str, plain: Json) -> None:
@@ -72,20 +94,27 @@ class OptionTranslator:
         direct = self._routers[name] = self._with_options(route, plain, proxies=())
         if is_guarded(route):
             self._refuse_spellings(route, host_rule, plain)
-        if self._from_proxy:
-            self._add_proxied(name, direct, self._with_options(route, plain, self._access.trusted_proxies))
+        if route.options.strip_path:
+            self._add_final_slash(route, host_rule, plain)
+        proxied = self._with_options(route, plain, self._access.trusted_proxies)
+        self._add_proxied(name, direct, proxied)
+        if not route.path and route_name(route) in self._beside_guards:
+            self._middlewares["root"] = _ROOT
+            root = self._routers[f"{name}:root"] = _only_root(direct)
+            self._add_proxied(f"{name}:root", root, _only_root(proxied))
 
     def _add_proxied(self, name: str, direct: Json, proxied: Json) -> None:
         """Adds routers for the requests of trusted proxies: on HTTPS if they differ, and on HTTP."""
         if not self._from_proxy:
             return
-        rule = f"{proxied['rule']} && ({self._from_proxy})"
         if proxied != direct:
+            rule = f"{proxied['rule']} && ({self._from_proxy})"
             self._routers[f"{name}:proxied"] = proxied | {"rule": rule, "priority": direct["priority"] + 1}
         # The proxy has ended TLS. A redirect to HTTPS would bring the client back here.
+        # The entry point has removed this header from the requests of all but trusted proxies.
         self._routers[f"{name}:http"] = {key: value for key, value in proxied.items() if key != "tls"} | {
             "entryPoints": ["http"],
-            "rule": f"{rule} && HeaderRegexp(`X-Forwarded-Proto`, `^(https|wss)$`)",
+            "rule": f"{proxied['rule']} && HeaderRegexp(`X-Forwarded-Proto`, `^(https|wss)$`)",
         }
 
     def _with_options(self, route: pb.Route, plain: Json, proxies: Sequence[str]) -> Json:
@@ -103,6 +132,10 @@ class OptionTranslator:
             strategy = {"ipStrategy": {"excludedIPs": list(proxies)}} if proxies else {}
             key = f"{name}:allow-proxied" if proxies else f"{name}:allow"
             chain[key] = {"ipAllowList": {"sourceRange": list(options.allow)} | strategy}
+        # The login service sees the headers that it then replaces.
+        if names := self._user_headers[route_name(route)] - set(options.forward_auth.headers):
+            chain |= removing(names, f"http://127.0.0.1:{AGENT_PORT}{PASS_PATH}")
+            self._routers["agent:pass"], self._middlewares["pass"] = PASS_ROUTER, PASS
         if passwords:
             settings = {"realm": "Restricted", "removeHeader": True, "headerField": USER_HEADER}
             chain[_PASSWORDS + options.basic_auth] = {
@@ -143,9 +176,21 @@ class OptionTranslator:
             "trustForwardHeader": True,
             "preserveLocationHeader": True,
         }
-        return {
-            "forwardAuth": settings | ({"authResponseHeaders": list(auth.headers)} if auth.headers else {})
+        # Traefik removes what matches from the request, and copies what matches from the response.
+        copied = {"authResponseHeadersRegex": any_spelling(auth.headers)} if auth.headers else {}
+        return {"forwardAuth": settings | copied}
+
+    def _add_final_slash(self, route: pb.Route, host_rule: str, plain: Json) -> None:
+        """Redirects /app to /app/, below which the page's relative links lie."""
+        name = f"{traefik_name(route)}:slash"
+        self._middlewares[name] = {"redirectRegex": {"regex": "^[^?]*", "replacement": f"{route.path}/"}}
+        router = self._routers[name] = plain | {
+            # Clients of WebSockets follow no redirects.
+            "rule": f"{host_rule} && Path(`{route.path}`) && Method(`GET`) && !HeaderRegexp(`Upgrade`, `.`)",
+            "priority": plain["priority"] + 2,
+            "middlewares": [name],
         }
+        self._add_proxied(name, router, router)
 
     def _refuse_spellings(self, route: pb.Route, host_rule: str, plain: Json) -> None:
         """Adds routers that refuse what servers may read as a guarded path, but Traefik does not.
@@ -153,13 +198,16 @@ class OptionTranslator:
         Examples are /ADMIN, /;x/admin and /x/..%2Fadmin, which another route would serve without the guard.
         """
         # Dots lead out of any route of the name, also a longer one.
-        refused = {f"{route.host}:dots": (f"{_SLASH}[.][.]?({_SLASH}|;)", _PRIORITY_ABOVE_ROUTES)}
+        refused = {f"{route.host}:dots": (f"{_SLASH}[.][.]?{_SEGMENT_END}", _PRIORITY_ABOVE_ROUTES)}
         if route.path:
             # Servlet containers drop the parameters of each segment, and then the empty segments.
-            separator = f"((;[^/]*)?{_SLASH})+"
+            separator = f"(({_PARAMETERS}[^/]*)?{_SLASH})+"
             segments = "".join(separator + re.escape(each) for each in route.path.split("/")[1:])
+            # Traefik decodes neither of these two characters.
+            segments = segments.replace("@", "(@|%40)").replace(r"\+", r"(\+|%2b)")
             refused[f"{traefik_name(route)}:spellings"] = (
-                f"^{segments}({_SLASH}|;|$)",
+                # Parsers of URLs take the x of //x/admin for a host.
+                f"^(//+[^/]+)?{segments}{_SEGMENT_END}",
                 plain["priority"] - 1,
             )
         self._middlewares["refuse"] = REFUSE
@@ -198,6 +246,18 @@ def passwords_in(text: bytes, table: EndpointTable) -> dict[str, str]:
         name.removeprefix(_PASSWORDS): "\n".join(middleware["basicAuth"]["users"])
         for name, middleware in middlewares.items()
         if "basicAuth" in middleware
+    }
+
+
+def _only_root(router: Json) -> Json:
+    """Returns the router for the path /.
+
+    Before 3.7.13, Traefik routes a target like x:http://host/admin as that path, and then sends its rest.
+    """
+    return router | {
+        "rule": f"{router['rule']} && PathRegexp(`^/?$`)",
+        "priority": router["priority"] + 2,
+        "middlewares": ["root", *router["middlewares"]],
     }
 
 

@@ -1,4 +1,4 @@
-"""What the router's configuration does when a guard lacks something. Real requests: `tests/network`."""
+"""What the router's configuration does when a guard lacks something. Requests: `test_router_requests`."""
 
 import json
 import re

@@ -1,0 +1,68 @@
+"""Removes from requests the headers that name a user, so that only a guard can set them.
+
+Many servers read every character of a header's name that is no letter or digit as a dash. Traefik's own
+setting against that is for all services at once, and versions before 3.7.12 do not start with it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from itertools import product
+from typing import Any, Final
+
+from swarmlet.api import pb
+from swarmlet.api.routes.router import AGENT_ENTRY_POINT
+
+USER_HEADER: Final = "X-Forwarded-User"
+PASS_PATH: Final = "/pass"
+PASS_ROUTER: Final = {
+    "entryPoints": [AGENT_ENTRY_POINT],
+    "rule": f"Path(`{PASS_PATH}`)",
+    "service": "noop@internal",
+    "middlewares": ["pass"],
+}
+PASS: Final = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"], "rejectStatusCode": 200}}
+"""A middleware that responds 200."""
+
+_CREDENTIALS: Final = frozenset({"Authorization", "Cookie"})
+"""A login service may replace these, but no task trusts them, and clients of other routes need them."""
+_SEPARATORS: Final = "-_.!#$%&'*+^`|~"
+_LISTED_WORDS_MAX: Final = 3
+"""Such a name has 225 spellings."""
+
+
+def user_headers(route: pb.Route) -> set[str]:
+    """Returns the headers that the route's guards set."""
+    names = {*route.options.forward_auth.headers, *([USER_HEADER] if route.options.basic_auth else [])}
+    return names - _CREDENTIALS
+
+
+def any_spelling(names: Iterable[str]) -> str:
+    """Returns a regular expression for the names of these headers."""
+    return f"(?i)^({'|'.join('[^a-z0-9]'.join(_words(name)) for name in sorted(names))})$"
+
+
+def removing(names: set[str], pass_url: str) -> dict[str, Any]:
+    """Returns the middlewares that remove these headers, by their names. `pass_url` leads to PASS_ROUTER."""
+    long = {name for name in names if len(_words(name)) > _LISTED_WORDS_MAX}
+    chain: dict[str, Any] = {
+        f"remove:{name}": {"headers": {"customRequestHeaders": dict.fromkeys(_spellings(name), "")}}
+        for name in sorted(names - long)
+    }
+    if long:
+        # Only this middleware removes by a pattern. It costs a request from the router to itself.
+        settings = {"authResponseHeadersRegex": any_spelling(long), "authRequestHeaders": ["Accept"]}
+        chain[f"remove:{':'.join(sorted(long))}"] = {
+            "forwardAuth": {"address": pass_url, "trustForwardHeader": True} | settings
+        }
+    return chain
+
+
+def _words(name: str) -> list[str]:
+    return re.split("[-_]", name)
+
+
+def _spellings(name: str) -> Iterable[str]:
+    first, *others = _words(name)
+    return map("".join, product([first], *([each + word for each in _SEPARATORS] for word in others)))
