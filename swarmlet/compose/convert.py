@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.compose.interpolation import OutsideValues
 from swarmlet.compose.project import Project, read_bytes
 from swarmlet.compose.schema import EXTENSION, NETWORK
 from swarmlet.compose.service import DEFAULT_NETWORK, ServiceConverter, ends_by_itself
@@ -49,6 +50,7 @@ class Stack:
     """By the name in the cluster, the services that have their own value of --resolve-image."""
     inactive: Set[str] = frozenset()
     """The names of services that the files have, but that are neither deployed nor pruned now."""
+    outside_values: OutsideValues = field(default_factory=OutsideValues, compare=False)
 
 
 def convert(project: Project, stack: str) -> Stack:
@@ -81,6 +83,7 @@ def convert(project: Project, stack: str) -> Stack:
         needs=needs,
         completing=completing,
         builds={name: service["build"] for name, service in services.items() if "build" in service},
+        outside_values=project.variables.outside,
     )
     project.findings.check()
     return found

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from swarmlet.compose.diagnostics import Diagnostics
@@ -22,6 +22,14 @@ _VARIABLE_BRACES = re.compile(r"\$\$|\$\{|\}")
 _ALL_BRACES = re.compile(r"\$\$|\{|\}")
 
 
+@dataclass
+class OutsideValues:
+    """The values that a project has taken from elsewhere than its Compose files. Any may be a password."""
+
+    inserted: set[str] = field(default_factory=set, repr=False)
+    of_env_files: set[str] = field(default_factory=set, repr=False)
+
+
 class Variables(dict[str, str]):
     """The values by name; records the names that were used but not set."""
 
@@ -29,6 +37,7 @@ class Variables(dict[str, str]):
         super().__init__(values)
         self.missing: set[str] = set()
         self.budget = budget or Budget()
+        self.outside: OutsideValues = values.outside if isinstance(values, Variables) else OutsideValues()
 
     def inserted(self, name: str) -> str:
         """The value, for a text that names it. Raises TooLarge."""
@@ -36,6 +45,7 @@ class Variables(dict[str, str]):
             self.missing.add(name)
         value = self.get(name, "")
         self.budget.characters.use(len(value), "after variables are replaced")
+        self.outside.inserted.add(value)
         return value
 
 

@@ -341,6 +341,7 @@ class Reader:
             text = self._env_text(path)
             self.env_files[path] = tuple(variables_in(text, str(path), self.variables, self.findings))
         entries = self.env_files[path]
+        self.variables.outside.of_env_files.update(entry.partition("=")[2] for entry in entries)
         self.budget.copies.use(len(entries), "through env_file")
         self.budget.characters.use(sum(map(len, entries)), "through env_file")
         return entries

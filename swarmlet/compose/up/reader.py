@@ -128,6 +128,8 @@ class _Reader(Reader):
                 except ComposeError as error:
                     if each.get("required", True) or not isinstance(error, NoSuchFile):
                         project.refuse(("services", name, file_key), str(error))
+            if key == "environment":
+                self.variables.outside.of_env_files.update(found.values())
             if found:
                 service[key] = {**found, **own}
 
