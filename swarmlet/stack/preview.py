@@ -5,21 +5,22 @@ For dry runs and the dashboard. It only reads, and never has the data of a secre
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.wire import TOO_OLD
+from swarmlet.compose.up.mounts import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.plan import PayloadChange, Plan, is_paused
+from swarmlet.stack.redaction import Redaction
 from swarmlet.stack.state import Cluster, State, read_service_state
 from swarmlet.stack.tasks import TaskChanges, add_gates, task_changes
 from swarmlet.util.diff import difference
@@ -29,10 +30,6 @@ NEW_VERSION: Final = "(new version)"
 """Stands for the id of a secret or config that does not exist yet."""
 _DIFF_BYTES_MAX: Final = 64 * 1024
 """Of a config whose changed lines are shown."""
-_SECRET_LENGTH_MIN: Final = 4
-"""Shorter data is part of too many values by chance."""
-_NAMING: Final = re.compile(r"^Name$|\.Image$|\[com\.docker\.stack\.|\.(Secrets|Configs|Networks)\[")
-"""Settings that name objects: to hide the image `postgres:17` would give the password `postgres` away."""
 _CREDENTIALS: Final = Difference("RegistryAuth", is_hidden=True)
 
 
@@ -81,7 +78,7 @@ async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
         *map(_of_payload, plan.payloads),
     ]
     preview.warnings[:0] = plan.warnings
-    _hide_secrets(preview.changes, plan.stack.secrets)
+    _redact(preview.changes, Redaction(plan))
     return preview
 
 
@@ -125,7 +122,9 @@ def _of_payload(payload: PayloadChange) -> Change:
     change = Change(UPDATE, payload.kind, spec.name, differences(before, spec))
     if current.changed_outside_stack:
         change.settings.append(Difference("ChangedOutsideStack", old=True, new=False))
-    if payload.kind == "config" and (lines := _changed_lines(before.data, spec.data)):
+    # Nobody has declared a mounted file a config: it may be a key, or have passwords.
+    is_mounted = SOURCE_LABEL in {*before.labels, *spec.labels}
+    if payload.kind == "config" and not is_mounted and (lines := _changed_lines(before.data, spec.data)):
         change.lines, change.settings = lines, [each for each in change.settings if each.path != "Data"]
     return change
 
@@ -140,26 +139,13 @@ def _changed_lines(before: bytes, after: bytes) -> list[str]:
         return []
 
 
-def _hide_secrets(changes: Iterable[Change], secrets: Iterable[pb.SecretSpec]) -> None:
-    """Hides changed values that contain a secret: one variable may fill both a secret and a setting."""
-    texts = [spec.data.decode(errors="replace").strip() for spec in secrets]
-    texts = [text for text in texts if len(text) >= _SECRET_LENGTH_MIN]
-
-    def has_secret(value: Any) -> bool:
-        if isinstance(value, str):
-            return any(text in value for text in texts)
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-        return any(map(has_secret, items))
-
-    for change in changes if texts else ():
+def _redact(changes: Iterable[Change], redaction: Redaction) -> None:
+    for change in changes:
         change.settings = [
-            replace(each, old=None, new=None, is_hidden=True)
-            if not _NAMING.search(each.path) and has_secret([each.old, each.new])
-            else each
+            replace(each, old=None, new=None, is_hidden=True) if redaction.hides(each) else each
             for each in change.settings
         ]
-        # Both texts, as far as they are shown.
-        if has_secret(["\n".join(line[1:] for line in change.lines if line[0] != sign) for sign in "+-"]):
+        if redaction.hides_lines(change.lines):
             change.lines = []
             change.settings.append(Difference("Data", is_hidden=True))
 
