@@ -96,7 +96,8 @@ class OptionTranslator:
             self._refuse_spellings(route, host_rule, plain)
         if route.options.strip_path:
             self._add_final_slash(route, host_rule, plain)
-        proxied = self._with_options(route, plain, self._access.trusted_proxies)
+        proxies = self._access.trusted_proxies
+        proxied = self._with_options(route, plain, proxies) if proxies else direct
         self._add_proxied(name, direct, proxied)
         if not route.path and route_name(route) in self._beside_guards:
             self._middlewares["root"] = _ROOT

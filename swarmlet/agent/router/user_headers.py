@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from itertools import product
 from typing import Any, Final
 
@@ -46,10 +47,7 @@ def any_spelling(names: Iterable[str]) -> str:
 def removing(names: set[str], pass_url: str) -> dict[str, Any]:
     """Returns the middlewares that remove these headers, by their names. `pass_url` leads to PASS_ROUTER."""
     long = {name for name in names if len(_words(name)) > _LISTED_WORDS_MAX}
-    chain: dict[str, Any] = {
-        f"remove:{name}": {"headers": {"customRequestHeaders": dict.fromkeys(_spellings(name), "")}}
-        for name in sorted(names - long)
-    }
+    chain: dict[str, Any] = {f"remove:{name}": _removing_listed(name) for name in sorted(names - long)}
     if long:
         # Only this middleware removes by a pattern. It costs a request from the router to itself.
         settings = {"authResponseHeadersRegex": any_spelling(long), "authRequestHeaders": ["Accept"]}
@@ -63,6 +61,8 @@ def _words(name: str) -> list[str]:
     return re.split("[-_]", name)
 
 
-def _spellings(name: str) -> Iterable[str]:
+@lru_cache(maxsize=64)
+def _removing_listed(name: str) -> dict[str, Any]:
     first, *others = _words(name)
-    return map("".join, product([first], *([each + word for each in _SEPARATORS] for word in others)))
+    spellings = product([first], *([each + word for each in _SEPARATORS] for word in others))
+    return {"headers": {"customRequestHeaders": dict.fromkeys(map("".join, spellings), "")}}
