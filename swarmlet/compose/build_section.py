@@ -66,15 +66,24 @@ def with_absolute_paths(build: Mapping[str, Any], directory: Path) -> dict[str, 
     return found
 
 
+def with_default_contexts(content: Mapping[str, Any], directory: Path) -> Mapping[str, Any]:
+    """The merged content of the project in `directory`, which its services build unless they name another."""
+    services = {
+        name: {**each, "build": {"context": str(directory), **each["build"]}} if "build" in each else each
+        for name, each in content.get("services", {}).items()
+    }
+    return {**content, "services": services}
+
+
 def with_resolved_builds(
     content: Mapping[str, Any], variables: Mapping[str, str], directory: Path
 ) -> Mapping[str, Any]:
     """The merged content, with the defaults, variables and secrets of its `build` sections."""
-    services = dict(content.get("services", {}))
+    services = with_default_contexts(content, directory)["services"]
     for name, service in services.items():
         if "build" not in service:
             continue
-        build = {"context": str(directory), **service["build"]}
+        build = dict(service["build"])
         if "dockerfile_inline" not in build:
             build.setdefault("dockerfile", "Dockerfile")
         if "platform" in service:

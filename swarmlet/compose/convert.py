@@ -78,7 +78,7 @@ def convert(project: Project, stack: str) -> Stack:
         configs=_file_objects(project, "configs", pb.ConfigSpec),
         services={
             name: _service(project, name, must_complete=name in completing)
-            for name in _creation_order(project, needs)
+            for name in creation_order(project, needs)
         },
         needs=needs,
         completing=completing,
@@ -146,7 +146,8 @@ def _has_steps(service: Mapping[str, Any]) -> bool:
     return any(each.get("pre_start") for each in (service, service.get(EXTENSION, {})))
 
 
-def _creation_order(project: Project, needs: Mapping[str, Sequence[str]]) -> list[str]:
+def creation_order(project: Project, needs: Mapping[str, Sequence[str]]) -> list[str]:
+    """Returns the services, each after those that it needs. Records an error for a cycle."""
     try:
         return [*TopologicalSorter(needs).static_order()]
     except CycleError as error:

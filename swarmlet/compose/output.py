@@ -34,7 +34,7 @@ def write(project: Project, *, interpolated: bool = True) -> str:
 
 def dump(content: Any) -> str:
     """A Compose file with literal values: each `$` is escaped."""
-    return _dumped(_escaped(content))
+    return _dumped(escaped(content))
 
 
 def _dumped(content: Any) -> str:
@@ -54,9 +54,10 @@ def _listed(value: Any) -> Any:
     return {key: _listed(item) for key, item in value.items()}
 
 
-def _escaped(value: Any) -> Any:
+def escaped(value: Any) -> Any:
+    """The value with `$$` for each `$`."""
     if isinstance(value, dict):
-        return {key: _escaped(item) for key, item in value.items()}
+        return {key: escaped(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_escaped(item) for item in value]
+        return [escaped(item) for item in value]
     return value.replace("$", "$$") if isinstance(value, str) else value

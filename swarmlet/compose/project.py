@@ -10,7 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.compose.build_section import with_absolute_paths, with_build, with_resolved_builds
+from swarmlet.compose.build_section import (
+    with_absolute_paths,
+    with_build,
+    with_default_contexts,
+    with_resolved_builds,
+)
 from swarmlet.compose.diagnostics import Diagnostics, ignored_options
 from swarmlet.compose.envfile import add_dotenv, variables_in
 from swarmlet.compose.field_types import Location, Record
@@ -262,7 +267,7 @@ class Reader:
         self.included.extend(each.document for each in files)
         content = reader.together(files)
         self.variables.missing.update(reader.variables.missing)
-        return content
+        return with_default_contexts(content, directory)
 
     def _merge_included(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
         """Adds included objects. Raises ComposeError if `content` has a different one of the same name."""
