@@ -69,6 +69,9 @@ def check_support(project: Project) -> list[str]:
                 shown = f"{key}: {service[key]}" if isinstance(service[key], str) else key
                 text = f"service {name}: `{shown}` cannot be carried out in a swarm: {_REFUSED[key]}"
                 project.refuse(("services", name, key), text)
+        if service.get("pull_policy") == "never" and "build" not in service:
+            text = "pull_policy: never only keeps the tag from being looked up: nodes still try to pull it"
+            project.warn(("services", name, "pull_policy"), f"service {name}: {text}")
         _check_addresses(project, name, service)
     if any(network.get("enable_ipv4") is False for network in project.section("networks").values()):
         ignored.add("networks.enable_ipv4")
