@@ -94,9 +94,12 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
     """Print the merged files, with variables and paths resolved"""
     import json
 
-    from swarmlet.compose.output import dump
+    from swarmlet.compose.convert import creation_order
+    from swarmlet.compose.output import dump, escaped
 
     found = project.read(args).project
+    services = found.section("services")
+    creation_order(found, {name: list(each.get("depends_on", ())) for name, each in services.items()})
     found.findings.check()
     warn(project.warnings_of(found))
     if quiet:
@@ -105,7 +108,7 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
         click.echo("".join(f"{name}\n" for name in found.section(section)), nl=False)
         return
     content = project.as_file(found)
-    click.echo(json.dumps(content, indent=2) + "\n" if form == "json" else dump(content), nl=False)
+    click.echo(json.dumps(escaped(content), indent=2) + "\n" if form == "json" else dump(content), nl=False)
 
 
 @compose.command("ps", usage="[OPTIONS] [SERVICE...]")

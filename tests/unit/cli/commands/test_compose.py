@@ -127,3 +127,69 @@ def test_stack_deploy_and_compose_up_warn_when_they_replace_each_others_mounts(s
     assert "/site at /site, in place of files that were sent to the nodes" in first
     assert " gets " not in again
     assert "gets volume shop_dir-state at /state, WITHOUT the data in the node's path /" in back
+
+
+PRIVATE = """
+name: shop
+services:
+  web:
+    image: web
+    env_file: app.env
+    command: serve --password ${DB_PASSWORD}
+    environment: {MOVED: plain}
+    volumes: ["./settings.ini:/settings.ini:ro"]
+"""
+
+
+@pytest.mark.parametrize("form", [(), ("--format=json",)])
+@pytest.mark.parametrize(
+    "command", [("compose", "up"), ("stack", "deploy", "--detach", "-c", "compose.yaml", "shop")]
+)
+def test_a_dry_run_shows_no_mounted_line_and_no_value_of_an_env_file(cluster, command, form):
+    def save(text, version, more=""):
+        variables = f"DB_PASSWORD=password-hush{version}\nPIN=hush{version}\nMOVED=hush\n{more}"
+        settings = f"key = hush\ndebug = {version}\n"
+        write(Path(), {"compose.yaml": text, "app.env": variables, "settings.ini": settings})
+        write(Path(), {".env": variables})
+
+    def dry_run():
+        result = cluster.run(*command, "--dry-run", *form)
+        assert (result.exit_code, "shop_" in result.stdout) == (0, True)
+        return result.output
+
+    save(PRIVATE.replace("MOVED", "OTHER"), 1, "GONE=hush")
+    assert cluster.run(*command).exit_code == 0
+
+    save(PRIVATE.replace("    command: serve --password ${DB_PASSWORD}\n", ""), 2)
+    assert "hush" not in dry_run()
+    assert "Env[PIN]" in dry_run()
+    save(PRIVATE, 2)
+    assert "hush" not in dry_run()
+    save(PRIVATE.replace("  web:", "  new:"), 2)
+    assert "hush" not in dry_run()
+    save("name: shop\nservices: {web: {image: web, environment: {PIN: '${PIN}'}}}", 2)
+    assert "hush" not in dry_run()
+
+
+def test_config_refuses_a_cycle_and_escapes_dollars_in_json(cluster):
+    write(Path(), {"compose.yaml": "services: {a: {image: a, environment: {A: $$1}}}"})
+    assert '"A": "$$1"' in cluster.run("compose", "config", "--format=json").stdout
+
+    cycle = "services: {a: {image: a, depends_on: [b]}, b: {image: b, links: [a]}}"
+    write(Path(), {"compose.yaml": cycle})
+    result = cluster.run("compose", "config", "--quiet")
+
+    assert (result.exit_code, "dependency cycle detected" in result.stderr) == (1, True)
+
+
+def test_an_included_file_builds_its_own_folder(cluster):
+    included = "services: {api: {build: {dockerfile: Dockerfile}}}"
+    write(Path(), {"compose.yaml": "include: [api/compose.yaml]", "api/compose.yaml": included})
+
+    assert f"context: {Path('api').resolve()}\n" in cluster.run("compose", "config").stdout
+
+
+def test_pull_policy_never_is_said_to_hold_only_in_part(cluster):
+    write(Path(), {"compose.yaml": "services: {web: {image: web, pull_policy: never}}"})
+
+    assert "nodes still try to pull" in cluster.run("compose", "up").stderr
