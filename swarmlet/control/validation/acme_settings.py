@@ -22,6 +22,8 @@ _URL = re.compile(r"https://[!-~]{1,2000}")
 _KEY_ID = re.compile(r"[!-~]{1,512}")
 _NOT_PROVIDERS = {"__init__", "auto", "localzone"}
 """One guesses the provider, and one edits files of the leader."""
+_NEED_PACKAGES = {"gransy", "oci", "qcloud", "route53", "softlayer"}
+"""Packages that a user adds are lost with the next upgrade, and certificates would expire weeks later."""
 
 
 def validate_acme(settings: pb.ACMEConfig) -> None:
@@ -48,7 +50,13 @@ def check_acme_secrets(view: Tables, settings: pb.ACMEConfig) -> None:
         raise InvalidArgument("--acme-eab-kid and --acme-eab-secret, the secret with its key, go together")
     if settings.dns_provider:
         require_feature("--acme-dns", DNS_CHALLENGE_LEVEL, view.feature_level)
-        if settings.dns_provider not in _dns_providers():
+        if settings.dns_provider in _NEED_PACKAGES:
+            if settings.dns_provider != (view.cluster() or pb.Cluster()).spec.acme.dns_provider:
+                raise InvalidArgument(
+                    f"DNS provider {settings.dns_provider} needs packages that Swarmlet does not install: "
+                    'get the certificate with another client, and give it to "swarmlet certificate add"'
+                )
+        elif settings.dns_provider not in _dns_providers():
             raise InvalidArgument(
                 f"unknown DNS provider {settings.dns_provider[:80]!r}: use ddns for RFC 2136, or one of "
                 + ", ".join(_dns_providers())
@@ -81,7 +89,7 @@ def _dns_providers() -> list[str]:
     if package is None or package.origin is None:
         raise FailedPrecondition("--acme-dns needs the Python package dns-lexicon: install Swarmlet again")
     modules = Path(package.origin).parent.glob("_private/providers/*.py")
-    return sorted({module.stem for module in modules} - _NOT_PROVIDERS)
+    return sorted({module.stem for module in modules} - _NOT_PROVIDERS - _NEED_PACKAGES)
 
 
 def _is_directory(text: str) -> bool:
