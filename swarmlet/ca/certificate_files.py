@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import re
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
@@ -40,7 +41,9 @@ def read_as_pem(data: bytes, name: str, passphrase: Passphrase) -> bytes:
         # PEM is ASCII, whatever the comments around it are.
         text = data.decode("latin-1")
     try:
-        parts = list(_from_pem(text, name, passphrase)) or _from_der(data, passphrase)
+        # Many bundles are BER, which the library reads with a warning that is of no use to their owner.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            parts = list(_from_pem(text, name, passphrase)) or _from_der(data, passphrase)
     except _WrongPassphrase:
         raise ValueError(f"{name}: the passphrase is wrong, or the file is damaged") from None
     if not parts and "CERTIFICATE REQUEST-----" in text:

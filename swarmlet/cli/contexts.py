@@ -145,7 +145,9 @@ def _lines(name: str) -> list[str]:
     path = f"{config_dir()}/{name}"
     try:
         with open(path, "rb") as file:  # noqa: PTH123
-            return [line.strip() for line in os.fsdecode(file.read()).splitlines() if line.strip()]
+            lines = os.fsdecode(file.read().removeprefix(b"\xef\xbb\xbf")).splitlines()
+        # A comment begins its line, or follows a blank.
+        return [text for line in lines if (text := f" {line}".expandtabs().partition(" #")[0].strip())]
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:

@@ -11,6 +11,7 @@ from swarmlet.util import textfile
 SIZE_BYTES_MAX = 64 << 10
 
 _OPTION = re.compile(r"""(?:export +)?([A-Za-z][\w-]*) *= *(["']?)(.+)\2""")
+_COMMENTED = re.compile(r"""[^=]*=(?: *(["'])(?:(?!\1).)*\1\s*|(?! *["']).*\s)#""")
 _BASE64 = re.compile(r"[\w+/-]{16,}={0,2}", re.ASCII)
 
 
@@ -22,6 +23,11 @@ def dns_options(view: Tables, name: str, data: bytes | None = None) -> dict[str,
             continue
         if not (option := _OPTION.fullmatch(line)):
             raise InvalidArgument(f"line {number} of secret {name} is not OPTION=VALUE, like AUTH_TOKEN=...")
+        if _COMMENTED.match(line):
+            raise InvalidArgument(
+                f"line {number} of secret {name} has a comment after its value: move it to a line of its "
+                "own, or put the value in quotes if the # belongs to it"
+            )
         options[option[1].lower().replace("-", "_")] = option[3]
     if not options:
         raise InvalidArgument(f"secret {name} has no credentials: write lines like AUTH_TOKEN=...")

@@ -133,3 +133,11 @@ def test_an_unreachable_daemon_is_explained_with_the_contexts(monkeypatch, tmp_p
     assert '"swarmlet context use prod"' in run("service ls", 1)
     assert 'That is the context "prod"' in run("--context prod service ls", 1)
     assert "context" not in run("-H ssh://one service ls", 1).replace(str(tmp_path), "")
+
+
+def test_a_context_that_was_edited_by_hand_may_have_comments(tmp_path):
+    contexts.save("prod", [])
+    text = "\ufeff# Production\r\nssh://one   # the first\r\n\r\n  #ssh://two\r\n/run/a#b.sock\r\n"
+    (tmp_path / "config/contexts/prod").write_text(text)
+
+    assert contexts.hosts_of("prod") == ["ssh://one", "/run/a#b.sock"]

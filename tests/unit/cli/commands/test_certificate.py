@@ -269,6 +269,7 @@ def test_secret_of_a_setting_stays_usable_until_that_is_off(cluster, flags, data
         (DNS[:2], b"A=hush", "go together"),
         (EAB[2:], b"hush" * 8, "go together"),
         (("--acme-dns", "auto", *DNS[2:]), b"A=hush", "cloudflare, "),
+        (("--acme-dns", "route53", *DNS[2:]), b"A=hush", "needs packages that Swarmlet does not install"),
         ((*DNS[:3], "other"), b"A=hush", "secret other not found"),
         (DNS, b"# token\nhush", "line 2 of secret key is not OPTION=VALUE"),
         (DNS, b"# hush", "has no credentials"),
@@ -279,3 +280,15 @@ def test_setting_with_a_wrong_secret_is_refused_without_showing_it(cluster, flag
     result = with_secret(cluster, data, *flags)
 
     assert result.exit_code == 1 and reason in result.stderr and "hush" not in result.stderr
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_bundle_in_the_order_of_its_chain_is_read_without_a_warning(cluster):
+    bundle = pkcs7.serialize_certificates([ISSUER.certificate, LEAF.certificate], Encoding.DER)
+    # DER wants them sorted, which OpenSSL and authorities do not do.
+    first, second = sorted([der(ISSUER), der(LEAF)])
+    assert first + second in bundle
+
+    result = add(cluster, bundle.replace(first + second, second + first), LEAF.key_pem)
+
+    assert (result.exit_code, result.output) == (0, "*.example.com\n")
