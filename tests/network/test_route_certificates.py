@@ -136,6 +136,7 @@ def test_next_leader_completes_the_order_of_one_that_has_died(site, pebble):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)  # Each of three DNS challenges waits 90 s.
 @needs_knot
 def test_wildcard_that_no_authority_can_reach_outlives_a_leader_and_is_renewed(tmp_path):
     wildcard, name, admin = (f"{label}.home.example.com" for label in ("*", "photos", "admin"))

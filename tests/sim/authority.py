@@ -38,19 +38,27 @@ class Dns:
     def __init__(self) -> None:
         self.token = "right"
         self.propagation_seconds = 10.0
+        self.lag_seconds = 0.0
+        """Of the copies of the servers that the authority asks."""
+        self.has_one_value = False
+        """For all names, as DuckDNS has."""
         self.records: dict[tuple[str, str], float] = {}
         """When each was created, by name and value."""
 
-    def serves(self, key):
-        return key in self.records and _time() >= self.records[key] + self.propagation_seconds
+    def serves(self, key, lag_seconds=0.0):
+        return key in self.records and _time() >= self.records[key] + self.propagation_seconds + lag_seconds
 
     async def create(self, record, options, resolver):
         self._authenticate(options)
+        if self.has_one_value:
+            self.records.clear()
         await _in_thread(self.records.setdefault, (record.name, record.value), _time())
         return [NameServer("192.0.2.53", 53)]
 
     async def delete(self, record, options, resolver):
         self._authenticate(options)
+        if self.has_one_value:
+            self.records.clear()
         await _in_thread(self.records.pop, (record.name, record.value), None)
 
     async def is_served(self, record, server):
@@ -105,7 +113,7 @@ class Authority:
             order.by_dns = by_dns
         if order.steps == 2 and order.by_dns:
             record = (f"_acme-challenge.{name.removeprefix('*.')}", f"value-{url}")
-            order.lacks_record = not self.dns.serves(record)
+            order.lacks_record = not self.dns.serves(record, self.dns.lag_seconds)
         fails_http = name in self.unverifiable or name.startswith("*.")
         if order.steps > 1 and (order.lacks_record if order.by_dns else fails_http):
             raise OrderRejected("could not verify the name")

@@ -15,14 +15,18 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.manager.certificates import backoff
 from swarmlet.manager.certificates.outside import DnsProvider, NameServer, OrderError, ProviderError
 from swarmlet.store.acme_secrets import dns_options
 from swarmlet.store.store import Store
 
 PROPAGATION_SECONDS = 120
 POLL_SECONDS = 2.0
-SETTLE_SECONDS = 5.0
-"""One address may stand for many servers, and the authority may reach another one than the leader."""
+SETTLE_SECONDS = (90, 1200)
+"""The first and the longest wait once the leader sees a record; it doubles with each rejected order.
+
+One address may stand for many servers, and the authority asks from several places. deSEC needs 80 s.
+"""
 REMOVAL_SECONDS = (5, 3600)
 """The first and the longest pause after a failed removal; it doubles in between."""
 REMOVAL_ATTEMPTS_MAX = 32
@@ -46,12 +50,14 @@ class DnsChallenges:
         self._seconds = seconds
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    def lock(self, name: str) -> asyncio.Lock:
+    def lock(self, name: str, provider: str) -> asyncio.Lock:
         """Returns the lock of the name's challenge record.
 
-        A wildcard and its base name share a record, and some providers keep only one value in it.
+        A wildcard and its base name share a record, and some providers keep only one value in it. DuckDNS has
+        one value for all names of a customer's domain.
         """
-        return self._locks.setdefault(_record_name(name), asyncio.Lock())
+        key = ".".join(name.split(".")[-3:]) if provider == "duckdns" else _record_name(name)
+        return self._locks.setdefault(key, asyncio.Lock())
 
     async def publish(
         self, certificate: pb.Certificate, settings: pb.ACMEConfig, order_url: str, value: str
@@ -76,14 +82,18 @@ class DnsChallenges:
         problem = await self._await_servers(record, servers)
         if problem and not settings.skip_check:
             raise OrderError(f"DNS provider {record.provider} has accepted {record.name}, but {problem}")
-        await asyncio.sleep(SETTLE_SECONDS)
+        (first, longest), failure = SETTLE_SECONDS, certificate.failure
+        rejections = failure.count if failure.check_result and backoff.applies(failure, settings) else 0
+        await asyncio.sleep(min(first << min(rejections, 20), longest))
 
     async def remove_next(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> None:
         """Removes the record that `removal_at` is for, or stores when to try again."""
         record = pb.ChallengeRecord()
         record.CopyFrom(min(_obsolete(certificate, settings), key=lambda each: each.retry_at.seconds))
         try:
-            await self._provider.delete(record, self._options(record, settings), settings.resolver)
+            # Providers with one value delete whichever they have.
+            async with self.lock(certificate.spec.name, record.provider):
+                await self._provider.delete(record, self._options(record, settings), settings.resolver)
         except OrderError as error:
             first, longest = REMOVAL_SECONDS
             record.retry_at.seconds = math.ceil(self._seconds() + min(first << record.failures, longest))
@@ -106,7 +116,8 @@ class DnsChallenges:
                 await asyncio.sleep(POLL_SECONDS)
             elif False in answers:
                 address = servers[answers.index(False)].address
-                return f"the zone's server {address} does not have it after {PROPAGATION_SECONDS} s"
+                advice = "some providers take 20 minutes"
+                return f"the zone's server {address} does not have it after {PROPAGATION_SECONDS} s; {advice}"
             else:
                 return "no server of the zone answers the leader; to order anyway, use --acme-check off"
 

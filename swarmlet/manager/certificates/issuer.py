@@ -59,6 +59,8 @@ DOUBT_SECONDS = 30.0
 ORDER_SECONDS = 180.0
 """After that, an order that makes no progress gives way to others, and is resumed later."""
 RENEWAL_INFO_SECONDS = (3600.0, 86400.0)
+_OVER_DNS = "over DNS, "
+"""Begins the stored failure of a DNS challenge that was rejected. By that, any leader tries HTTP next."""
 _SCAN_GAP_SECONDS = 0.1
 _SLEEP_SECONDS_MAX = 600.0
 """The wall clock may be set meanwhile."""
@@ -278,7 +280,8 @@ class _Issuer:
     async def _order(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> None:
         """Orders the certificate.
 
-        With a DNS provider, a name falls back to the HTTP challenge only if it gets no record.
+        With a DNS provider, a name falls back to the HTTP challenge if it gets no record, and once
+        after each DNS challenge that was rejected.
         """
         name = certificate.spec.name
         async with self._orders:
@@ -289,22 +292,30 @@ class _Issuer:
                 await self._complete(session, certificate, order, by_dns=False)
                 return
         # A slow provider must not hold up the orders that do not need it.
-        async with self._dns.lock(name):
-            dns_error = None
+        async with self._dns.lock(name, settings.dns_provider):
+            dns_error, before = "", certificate.failure
+            was_rejected = backoff.applies(before, settings) and before.message.startswith(_OVER_DNS)
             try:
-                await self._dns.publish(certificate, settings, order.url, value)
+                if was_rejected and await self._may_pass_http(name, settings):
+                    dns_error = before.message.removeprefix(_OVER_DNS)
+                else:
+                    await self._dns.publish(certificate, settings, order.url, value)
             except OrderError as error:
-                check, dns_error = await self._check(name, settings), error
-                if check.problem and not check.may_work:
+                dns_error = str(error)
+                if not await self._may_pass_http(name, settings):
                     raise
                 log.info("trying the HTTP challenge", name=name, error=str(error))
             try:
                 async with self._orders:
-                    await self._complete(session, certificate, order, by_dns=dns_error is None)
+                    await self._complete(session, certificate, order, by_dns=not dns_error)
             except OrderRejected as error:
-                if dns_error is None:
-                    raise
+                if not dns_error:
+                    raise OrderRejected(f"{_OVER_DNS}{error}") from error
                 raise OrderRejected(f"{dns_error}; and over HTTP, {error}") from error
+
+    async def _may_pass_http(self, name: str, settings: pb.ACMEConfig) -> bool:
+        check = await self._check(name, settings)
+        return not check.problem or check.may_work
 
     async def _place(
         self, session: Session, certificate: pb.Certificate, settings: pb.ACMEConfig

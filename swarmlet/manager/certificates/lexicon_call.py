@@ -103,7 +103,7 @@ def _servers(zone: str, resolver: dns.resolver.Resolver) -> list[tuple[str, int]
 
 def _provider(name: str, zone: str, given: dict[str, str]) -> Any:
     if not find_providers().get(name):
-        raise LookupError(f'it needs more packages on every manager: pip install "dns-lexicon[{name}]"')
+        raise LookupError("it needs packages that Swarmlet does not install: choose another --acme-dns")
     provider_class, parser = load_provider_module(name).Provider, ArgumentParser(add_help=False)
     provider_class.configure_parser(parser)
     known = {action.dest: action for action in parser._actions}

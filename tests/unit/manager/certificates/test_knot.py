@@ -39,7 +39,7 @@ def pebble(knot):
 
 @pytest.fixture
 async def leader(pebble, knot, monkeypatch):
-    monkeypatch.setattr(dns_challenge, "SETTLE_SECONDS", 0)
+    monkeypatch.setattr(dns_challenge, "SETTLE_SECONDS", (0, 0))
     async with leading(issuer.default_dependencies(""), lambda: datetime.now(UTC), pebble.settings) as leader:
         await leader.use_secret("dns_secret", knot.credentials, dns_provider="ddns")
         yield leader
