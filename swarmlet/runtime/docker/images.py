@@ -42,6 +42,7 @@ class _Pulls:
     """Pulls of one image with the same credentials: one at a time, each for all earlier requests."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    requested: float = float("-inf")
     begun: float = float("-inf")
     unreachable_until: float = float("-inf")
     stalls_at: float = float("-inf")
@@ -64,7 +65,7 @@ class Images:
         is_here = bool(await self._engine.image_id(image))
         if is_here and ("@" in image or _ID.fullmatch(image)):
             return
-        pulls = self._pulls.setdefault((image, auth), _Pulls())
+        pulls = self._pulls_of(image, auth)
         if is_here and requested < pulls.unreachable_until:
             return
         pulling = self._pull_once(image, auth, pulls, requested, progress)
@@ -83,10 +84,22 @@ class Images:
 
         Raises like `provide`.
         """
-        pulls = self._pulls.setdefault((image, auth), _Pulls())
+        pulls = self._pulls_of(image, auth)
         await self._pull_once(image, auth, pulls, _now(), progress)
         if pulls.reason:
             raise _not_pulled(image, auth, pulls.reason)
+
+    def _pulls_of(self, image: str, auth: bytes) -> _Pulls:
+        """Returns the pulls of the image, and forgets those of others that no longer matter."""
+        now = _now()
+        self._pulls = {
+            key: each
+            for key, each in self._pulls.items()
+            if each.lock.locked() or now < max(each.requested + _UNREACHABLE_SECONDS, each.unreachable_until)
+        }
+        pulls = self._pulls.setdefault((image, auth), _Pulls())
+        pulls.requested = now
+        return pulls
 
     async def _pull_once(
         self, image: str, auth: bytes, pulls: _Pulls, requested: float, progress: Callable[[str], None]

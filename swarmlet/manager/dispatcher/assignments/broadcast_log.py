@@ -66,6 +66,9 @@ class BroadcastLog:
         """
         if revision < self._complete_since:
             return None
+        if not self._changes or self._changes[-1][0] <= revision:
+            # Not remembered: revisions also rise without a change here.
+            return b""
         known = revision if takes_changes else 0
         return self._once((revision, known), lambda: self._deltas(revision, known))
 
@@ -75,8 +78,7 @@ class BroadcastLog:
             if changed <= revision:
                 break
             keys[key] = None
-        delta = [self._notify(key, known) for key in reversed(keys)]
-        return [*delta, self._digest_part()] if delta else []
+        return [*(self._notify(key, known) for key in reversed(keys)), self._digest_part()]
 
     def _once(self, what: Hashable, make: Callable[[], Iterable[bytes]]) -> bytes:
         made = self._made.get(what)

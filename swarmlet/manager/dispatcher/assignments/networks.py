@@ -41,6 +41,9 @@ class ShownNetworks:
         if former is not None and former[1] == shown:
             shown = former[1]
         self._shown[network_id] = stored, shown
+        # Nobody asks for a network that was removed after its last task.
+        if len(self._shown) > len(networks := self._store.view.networks):
+            self._shown = {key: each for key, each in self._shown.items() if networks.get(key) is not None}
         return shown
 
     def keys(self) -> bytes:

@@ -91,6 +91,7 @@ class _Adapter(HTTPAdapter):
         self._timeout_seconds = timeout_seconds
         self._lock = threading.Lock()
         self._sockets: list[socket.socket] = []
+        self._connections: list[Any] = []
         self._is_aborted = False
 
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
@@ -100,7 +101,9 @@ class _Adapter(HTTPAdapter):
 
     def get_connection_with_tls_context(self, *args: Any, **options: Any) -> Any:
         pool: Any = super().get_connection_with_tls_context(*args, **options)
-        pool.ConnectionCls = lambda **settings: self._connect(type(pool).ConnectionCls(**settings))
+        # urllib3 closes a pool's connections when nothing refers to it, so the function must not.
+        make = type(pool).ConnectionCls
+        pool.ConnectionCls = lambda **settings: self._connect(make(**settings))
         return pool
 
     def _connect(self, connection: Any) -> Any:
@@ -112,9 +115,16 @@ class _Adapter(HTTPAdapter):
             if self._is_aborted:
                 connection.close()
                 raise ConnectionAbortedError
+            self._connections.append(connection)
             # A duplicate, whose number cannot be another socket's by the time of the shutdown.
             self._sockets.append(socket.socket(fileno=socket.dup(connection.sock.fileno())))
         return connection
+
+    def close(self) -> None:
+        super().close()
+        # A response, or an error with its traceback, may keep a pool for long.
+        while self._connections:
+            self._connections.pop().close()
 
     def abort(self) -> None:
         with self._lock:

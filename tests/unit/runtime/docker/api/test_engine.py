@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import socket
 import threading
@@ -11,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
+import psutil
 import pytest
 
 from swarmlet.api import pb
@@ -657,3 +659,32 @@ async def test_lookups_of_an_image_share_a_request_that_began_after_them(engine,
     assert await first == "before the pull"
     assert await later == ["after the pull"] * 20
     assert await runtime.engine.image_id("other") == ""
+
+
+async def test_calls_leave_no_socket_to_the_garbage_collector(runtime: DockerRuntime) -> None:
+    def unnamed_sockets() -> int:
+        # The engine's ends of the connections have its path.
+        return sum(not each.laddr for each in psutil.Process().net_connections("unix"))
+
+    await runtime.describe()
+    gc.disable()
+    try:
+        before = unnamed_sockets()
+        for _ in range(5):
+            await runtime.engine.image_id("missing:1")
+
+        assert unnamed_sockets() <= before
+    finally:
+        gc.enable()
+
+
+async def test_earlier_pulls_are_forgotten(
+    engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine.answers["POST /images/create"] = lambda request: request.stream(b"{}\r\n")
+
+    for hour in range(3):
+        monkeypatch.setattr(docker_images, "_now", lambda hour=hour: hour * 3600.0)
+        await runtime.images.provide(f"demo:{hour}", b"", no_progress)
+
+    assert list(runtime.images._pulls) == [("demo:2", b"")]
