@@ -82,7 +82,9 @@ class Controller:
         await self._raise_for_end()
 
     async def _fail_unhealthy(self, life: ContainerState) -> None:
-        _log.warning("task is unhealthy and is stopped", task_id=self._task.id)
+        _log.warning(
+            "task is unhealthy and is stopped", service=self._task.service_name, task_id=self._task.id
+        )
         output = _one_line(await self._health_output())
         await self.shutdown()
         raise TaskFailed(f"task: unhealthy: {output}" if output else "task: unhealthy", life.exit_code)
