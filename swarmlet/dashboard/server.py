@@ -33,8 +33,8 @@ NOWHERE: Final = "none"
 """Used instead of an address: no dashboard."""
 DEFAULT_ADDRESS: Final = "127.0.0.1:8377"
 _STOP_SECONDS: Final = 0.2
-_RENEW_SECONDS: Final = 24 * 3600.0
-"""After that files are read again, which others may renew."""
+_RENEW_SECONDS: Final = 300.0
+"""The pause between looks for a certificate that others have renewed, or for a new root."""
 _PROVISIONAL_SECONDS: Final = 1.0
 """The pause between looks for a certificate that replaces a provisional one."""
 
