@@ -83,19 +83,22 @@ def _names_in(certificate: Certificate, path: Path) -> tuple[str, ...]:
 
 
 def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) -> GetCertificate:
-    """Returns the user's certificate, read anew each time, or one signed by the swarm's root."""
+    """Returns the user's certificate, read anew each time, or one signed by the swarm's present root."""
     signed: Certificate | None = None
     signed_at = datetime.min.replace(tzinfo=UTC)
+    signed_by = b""
 
     async def current() -> Certificate:
-        nonlocal signed, signed_at
+        nonlocal signed, signed_at, signed_by
         if config.dashboard_cert:
             return await asyncio.to_thread(_given, config.dashboard_cert, config.dashboard_key)
         now, cluster = datetime.now(UTC), _cluster(owner)
-        if signed is None or (signed.is_provisional and cluster) or now - signed_at > PAGES_LIFETIME / 2:
+        root = signed_by if cluster is None else cluster.root_ca.certificate_pem
+        if signed is None or root != signed_by or now - signed_at > PAGES_LIFETIME / 2:
             # Only the event loop may read the daemon's state.
             known = [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names]
             signed, signed_at = await asyncio.to_thread(_signed, cluster, known, now), now
+            signed_by = b"" if cluster is None else root
         return signed
 
     return current

@@ -32,11 +32,11 @@ class Owner:
         return pb.SwarmInfoResponse(node_addr="192.0.2.7")
 
 
-def a_manager() -> Any:
+def a_manager(root: RootCA = ROOT) -> Any:
     cluster = a_cluster()
     cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem = (
-        ROOT.certificate_pem,
-        ROOT.private_key_pem,
+        root.certificate_pem,
+        root.private_key_pem,
     )
     return SimpleNamespace(manager=SimpleNamespace(store=make_store(cluster)))
 
@@ -68,6 +68,10 @@ async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_
     assert found.chain_pem.endswith(ROOT.certificate_pem)
     assert {"one", "localhost", "192.0.2.7", "swarm.example.com"} <= names_in(found.chain_pem, tmp_path)
     assert await current() is found
+
+    rotated = RootCA.create(datetime.now(UTC))
+    owner.swarm = a_manager(rotated)
+    assert (await current()).chain_pem.endswith(rotated.certificate_pem)
 
 
 async def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConfig, tmp_path: Path) -> None:
