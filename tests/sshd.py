@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from swarmlet.lab import hosts
 from tests.freeport import free_port
 
 SSH = shutil.which("ssh")
@@ -84,7 +85,7 @@ def running_sshd(
         script = 'mount -t tmpfs -o mode=755 tmpfs /run && mkdir /run/sshd && exec "$@"'
         command = ["unshare", "--mount", "sh", "-c", script, "sh", *command]
     if host:
-        command = ["nsenter", f"--net=/proc/{host[1]}/ns/net", *command]
+        command = [*hosts.in_network_of(host[1]), *command]
     server = subprocess.Popen(command, stdin=subprocess.DEVNULL)
     try:
         while True:

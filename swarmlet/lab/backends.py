@@ -189,7 +189,7 @@ class SeparateHosts:
 
     def enter(self, node: NodeLayout, command: Sequence[str]) -> list[str]:
         for pid in self._first(node):
-            return hosts.inside(pid, command, root=self._layout.root is not None)
+            return hosts.inside(pid, node.directory, command, root=self._layout.root is not None)
         raise FailedPrecondition(f"{node.name} is not running; `swarmlet lab start {node.name}` starts it")
 
     def load_images(self) -> None:

@@ -25,6 +25,10 @@ from swarmlet.lab import mounts
 from swarmlet.lab.engines import engine_responds, load_missing
 
 PLAN_FILE = "host.json"
+BOOTED_FILE = "/run/lab-host"
+"""Names the host's directory, once the host has made its mounts. No command is run there before."""
+SYSTEM_DIRECTORIES = ("/boot", "/etc", "/opt", "/srv", "/usr", "/var/lib")
+"""A host on the machine's own disk can only read these."""
 SERVICE_TIMEOUT_SECONDS = 60.0
 """How long a service may take until its socket answers."""
 _POLL_SECONDS = 0.02
@@ -181,10 +185,15 @@ def make_mounts(directory: Path, shares_disk: bool) -> None:
     Path("/run/cgroup").rmdir()
     if shares_disk:
         Path("/etc/docker").mkdir(exist_ok=True)
+        for system in filter(os.path.isdir, SYSTEM_DIRECTORIES):
+            mounts.set_read_only(system, True)
+        if any(map(directory.resolve().parent.is_relative_to, SYSTEM_DIRECTORIES)):
+            mounts.set_read_only(directory.parent, False)
         mounts.mount("tmpfs", "/etc/docker", "mode=755")
         for plugins in (directory / "plugins", Path("/etc/docker/plugins")):
             plugins.mkdir(exist_ok=True)
         mounts.bind(str(directory / "plugins"), "/etc/docker/plugins")
+    Path(BOOTED_FILE).write_text(f"{directory}\n")
 
 
 def _log(text: str) -> None:
@@ -193,6 +202,7 @@ def _log(text: str) -> None:
 
 
 def main(directory: Path) -> int:
+    mounts.require_first_process()
     sys.stdout.write("up\n")
     sys.stdout.flush()
     if not sys.stdin.readline():

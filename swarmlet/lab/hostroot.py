@@ -2,7 +2,7 @@
 
 Started by `hosts` in the host's namespaces, instead of `hostinit`, which it then executes with the
 Python of that Debian. HOST is the host's directory, ENVIRONMENT the one that `rootfs` made for ROOT.
-The host never writes to ROOT: its changes are kept in HOST.
+The host never writes to ROOT, ENVIRONMENT or this package: its changes are kept in HOST.
 
 Of the machine it sees the devices, /tmp and the lab's directory, each at its own path.
 """
@@ -27,22 +27,27 @@ _TMP = Path("/tmp")
 
 def enter(host: Path, root: Path, environment: Path) -> None:
     """Mounts the host's root file system, and changes into it. Raises OSError."""
-    for name in ("root", "changes", "work"):
-        (host / name).mkdir(exist_ok=True)
-    # Relative names need no quoting in the options of a mount, whatever the directories are called.
-    os.chdir(host)
-    mounts.bind(root, "root", below=False)
-    mounts.mount("overlay", "root", "lowerdir=root,upperdir=changes,workdir=work")
-    top = host / "root"
+    top = _overlay(root, host)
     mounts.mount("proc", top / "proc")
     mounts.bind("/dev", top / "dev")
     mounts.bind("/sys", top / "sys")
     lab = host.parent
     for directory in (_TMP,) if lab.is_relative_to(_TMP) else (_TMP, lab):
         _show(directory, top, directory)
-    _show(environment, top, Path(INSTALLATION))
-    _show(Path(swarmlet.__file__).parent, top, Path(INSTALLATION, PACKAGE))
+    _show(_overlay(environment, host / "environment"), top, Path(INSTALLATION))
+    _show(_overlay(Path(swarmlet.__file__).parent, host / "package"), top, Path(INSTALLATION, PACKAGE))
     mounts.change_root(top)
+
+
+def _overlay(source: Path, place: Path) -> Path:
+    """Returns a directory that shows `source`, and keeps changes in `place`."""
+    for name in ("root", "changes", "work"):
+        (place / name).mkdir(parents=True, exist_ok=True)
+    # Relative names need no quoting in the options of a mount, whatever the directories are called.
+    os.chdir(place)
+    mounts.bind(source, "root", below=False)
+    mounts.mount("overlay", "root", "lowerdir=root,upperdir=changes,workdir=work")
+    return place / "root"
 
 
 def _show(source: Path, top: Path, path: Path) -> None:
@@ -53,6 +58,7 @@ def _show(source: Path, top: Path, path: Path) -> None:
 
 
 def main(host: str, root: str, environment: str) -> NoReturn:
+    mounts.require_first_process()
     try:
         enter(Path(host), Path(root), Path(environment))
     except OSError as error:

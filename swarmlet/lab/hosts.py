@@ -28,9 +28,9 @@ from ipaddress import IPv4Network, IPv6Address
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailable
-from swarmlet.lab import hostroot, processes
+from swarmlet.lab import hostroot, layout, processes
 from swarmlet.lab.engines import engine_responds
-from swarmlet.lab.hostinit import Plan, Service
+from swarmlet.lab.hostinit import BOOTED_FILE, Plan, Service
 from swarmlet.lab.rootfs import ENGINE_PROGRAMS, Root
 
 PROGRAMS = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
@@ -50,6 +50,12 @@ _WITH_SETTINGS = [
     'set -a; [ ! -r /etc/default/docker ] || . /etc/default/docker; exec dockerd "$@" $DOCKER_OPTS',
     "dockerd",
 ]
+# Checked inside the namespaces: until a host has made its mounts, and if its pid has become another
+# process's, the files there are the machine's.
+_ON_HOST = f"""{{ read -r host <{BOOTED_FILE}; }} 2>/dev/null && [ "$host" = "$0" ] ||
+  {{ echo "the host ${{0##*/}} has not booted; the command was not run" >&2; exit 125; }}
+cd "$1" 2>/dev/null; shift; exec "$@"
+"""
 _UNUSED_CONTAINERD_PLUGINS = (
     "io.containerd.grpc.v1.cri",
     "io.containerd.internal.v1.opt",
@@ -101,8 +107,10 @@ def start_switch(
     """Makes the switch and returns the pid that holds its namespace.
 
     With `machine_link`, an interface of that name in the machine's namespace joins
-    `network` (CIDR) of the hosts.
+    `network` (CIDR) of the hosts. Raises FailedPrecondition if their addresses already lead elsewhere.
     """
+    if machine_link and any(map(IPv4Network(network).overlaps, layout.machine_routes())):
+        raise FailedPrecondition(f"this machine already has a route to {network}, the network of the hosts")
     script = (
         f"ip link add {_BRIDGE} type bridge && ip link set {_BRIDGE} up && echo up && exec sleep infinity"
     )
@@ -114,7 +122,12 @@ def start_switch(
     if machine_link:
         address = IPv4Network(network)[MACHINE_HOST_NUMBER]
         peer = ("peer", "name", "machine", "netns", str(process.pid))
-        _ip(["link", "add", machine_link, "type", "veth", *peer])
+        try:
+            _ip(["link", "add", machine_link, "type", "veth", *peer])
+        except FailedPrecondition:
+            process.kill()
+            process.wait()
+            raise
         _ip(["addr", "add", f"{address}/{PREFIX_LENGTH}", "dev", machine_link])
         _add_ipv6(str(address), machine_link)
         _ip(["link", "set", machine_link, "up"])
@@ -130,8 +143,8 @@ def remove_link(name: str) -> None:
 
 def unplug(name: str, switch: int) -> None:
     """Removes a host's port from the switch if it exists. The kernel is slow to do so after a death."""
-    enter = ["nsenter", f"--net=/proc/{switch}/ns/net"]
-    subprocess.run([*enter, "ip", "link", "del", name], capture_output=True, check=False)
+    with contextlib.suppress(FailedPrecondition):
+        _ip(["link", "del", name], inside=switch)
 
 
 def set_port(switch: int, name: str, state: str) -> None:
@@ -237,13 +250,13 @@ def power_off(pids: frozenset[int]) -> None:
     processes.reap()
 
 
-def inside(pid: int, command: Sequence[str], *, root: bool = False) -> list[str]:
-    """The command line that runs `command` on the host with this first process.
+def inside(pid: int, directory: Path, command: Sequence[str], *, root: bool = False) -> list[str]:
+    """The command line that runs `command` on the host with this first process and directory, or fails.
 
     It runs in the current directory, if the host has it. With `root`, for hosts with a root of their own, it
     uses the programs there.
     """
-    stay = ["sh", "-c", 'cd "$0" 2>/dev/null; exec "$@"', str(Path.cwd())]
+    stay = ["sh", "-c", _ON_HOST, str(directory), str(Path.cwd())]
     if root:
         stay += ["env", f"PATH={hostroot.PATH}"]
     return ["nsenter", f"--target={pid}", "--mount", "--uts", "--ipc", "--net", "--pid", *stay, *command]
@@ -330,8 +343,17 @@ def _add_ipv6(address: str, link: str, inside: int = 0) -> None:
         _ip(["addr", "add", f"{ipv6_of(address)}/64", "dev", link, "nodad"], inside=inside)
 
 
+def in_network_of(pid: int) -> list[str]:
+    """The prefix that runs a command in a host's or switch's network. Raises FailedPrecondition."""
+    namespace = Path(f"/proc/{pid}/ns/net")
+    with contextlib.suppress(OSError):
+        if not namespace.samefile("/proc/self/ns/net"):
+            return ["nsenter", f"--net={namespace}"]
+    raise FailedPrecondition(f"process {pid} has ended, or is in this machine's network")
+
+
 def _ip(words: Sequence[str], inside: int = 0) -> None:
-    enter = ["nsenter", f"--net=/proc/{inside}/ns/net"] if inside else []
+    enter = in_network_of(inside) if inside else []
     done = subprocess.run([*enter, "ip", *words], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise FailedPrecondition(f"ip {' '.join(words)}: {done.stderr.strip()}")

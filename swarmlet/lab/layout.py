@@ -166,6 +166,8 @@ def load(directory: Path) -> Layout:
     try:
         raw = json.loads(text)
         nodes = [NodeLayout(**{**node, "directory": Path(node["directory"])}) for node in raw["nodes"]]
+        if len({node.address for node in nodes}) < len(nodes):
+            raise ValueError("two nodes have one address")
         root = Path(raw["root"]) if raw.get("root") else None
         return Layout(directory, raw["runtime"], nodes, raw.get("hosts", False), root)
     except (ValueError, KeyError, TypeError) as error:

@@ -10,8 +10,16 @@ from pathlib import Path
 # linux/mount.h, sys/mount.h
 _MS_BIND, _MS_REC = 0x1000, 0x4000
 _MNT_DETACH = 2
+_MOUNT_SETATTR, _MOUNT_ATTR_RDONLY = 442, 1
+_AT_FDCWD, _AT_RECURSIVE = -100, 0x8000
 
 _libc = ctypes.CDLL(None, use_errno=True)
+
+
+def require_first_process() -> None:
+    """Exits unless this process begins namespaces of its own: elsewhere its mounts would be the machine's."""
+    if os.getpid() != 1:
+        raise SystemExit("only the lab starts this program, as the first process of a host")
 
 
 def mount(kind: str, target: str | Path, options: str = "") -> None:
@@ -23,6 +31,15 @@ def bind(source: str | Path, target: str | Path, *, below: bool = True) -> None:
     """Mounts a directory at another place too; with `below`, including the mounts below it."""
     flags = ctypes.c_ulong(_MS_BIND | _MS_REC if below else _MS_BIND)
     _call("mount", os.fsencode(source), os.fsencode(target), b"", flags, b"")
+
+
+def set_read_only(directory: str | Path, is_read_only: bool) -> None:
+    """Mounts a directory on itself, read-only or writable, including the mounts below it."""
+    bind(directory, directory)
+    set_and_clear = (_MOUNT_ATTR_RDONLY, 0) if is_read_only else (0, _MOUNT_ATTR_RDONLY)
+    attributes = (ctypes.c_uint64 * 4)(*set_and_clear)
+    size = ctypes.c_size_t(ctypes.sizeof(attributes))
+    _call("syscall", _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(directory), _AT_RECURSIVE, attributes, size)
 
 
 def unmount(path: str) -> None:

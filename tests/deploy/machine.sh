@@ -4,6 +4,7 @@
 # names; what it changes lies in DIRECTORY.
 set -eu
 directory=$1 name=$2 group=$3 root=$1/root
+[ $$ = 1 ] || { echo "not the first process of a machine" >&2; exit 1; }
 
 if [ "${4:-}" != inside ]; then
   # The machine begins when it has been plugged in; it ends with whoever was to do that.
@@ -89,5 +90,6 @@ hostname "$name"
 cd "$root"
 mkdir -p mnt/old
 pivot_root . mnt/old
-exec chroot . sh -c 'umount -l /mnt/old && exec env -i container=lab /lib/systemd/systemd --show-status=1' \
-  >/dev/null 2>&1 </dev/null
+# Commands are run here only once /run/lab-host says whose root this is: see `hosts.inside`.
+exec chroot . sh -c 'umount -l /mnt/old && echo "$0" >/run/lab-host &&
+  exec env -i container=lab /lib/systemd/systemd --show-status=1' "$directory" >/dev/null 2>&1 </dev/null

@@ -20,9 +20,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.lab import hosts, processes
 
-NETWORK = f"10.98.{os.getpid() % 256}.0/24"
 _SCRIPT = Path(__file__).with_name("machine.sh")
 _APART = ("--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--propagation=slave", "--kill-child=KILL")
 
@@ -38,23 +38,44 @@ class Machines:
         """`disk` is a root file system to use in place of this machine's."""
         self.directory = directory
         self._group = directory.name
-        self._link = f"swd-{os.getpid()}"
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._marker = {**os.environ, "SWARMLET_MACHINES": str(directory), "MACHINE_DISK": str(disk or "")}
         self._marker["MACHINE_PYTHON"] = sys.prefix
         self.key = directory / "key"
         (directory / "wheels").mkdir()
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key], check=True)
-        self._switch = hosts.start_switch(
-            self._marker, log=directory / "switch.log", machine_link=self._link, network=NETWORK
-        )
+        self._switch = self._start_switch()
+
+    def _start_switch(self) -> int:
+        """In a free network. The link is named after it, so the kernel refuses a second one."""
+        for offset in range(256):
+            number = (os.getpid() + offset) % 256
+            self._link, self._network = f"swd-{number}", f"10.98.{number}.0/24"
+            try:
+                log = self.directory / "switch.log"
+                return hosts.start_switch(
+                    self._marker, log=log, machine_link=self._link, network=self._network
+                )
+            except FailedPrecondition as error:
+                refusal = error
+        raise refusal
 
     def address(self, name: str) -> str:
         """Names end with a digit."""
-        return NETWORK.replace("0/24", f"1{name[-1]}")
+        return self._network.replace("0/24", f"1{int(name[-1])}")
 
     def boot(self, *names: str) -> None:
-        """Returns when all of them let users in."""
+        """Returns when all of them let users in. Raises ValueError if two machines would have one address."""
+        # One that has ended may be rebooting, and keeps its address.
+        others = [
+            name for name, each in list(self._running.items()) if each.poll() is None or name not in names
+        ]
+        holders = {self.address(name): name for name in others}
+        for name in names:
+            address = self.address(name)
+            if address in holders:
+                raise ValueError(f"{name} and {holders[address]} would both have the address {address}")
+            holders[address] = name
         for name in names:
             self._start(name)
         for name in names:
@@ -83,18 +104,33 @@ class Machines:
 
     def _until_ready(self, name: str) -> None:
         deadline = time.monotonic() + self.boot_seconds_max
-        while True:
-            with suppress(OSError), socket.create_connection((self.address(name), 22), 1.0) as listener:
-                if listener.recv(4) == b"SSH-":
-                    return
-            log = self.directory / name / self.log
-            assert self._running[name].poll() is None and time.monotonic() < deadline, log.read_text()
+        while not (self._greets(name) and self._has_own_root(name)):
+            is_booting = self._running[name].poll() is None and time.monotonic() < deadline
+            assert is_booting, f"{name} does not boot: {(self.directory / name / self.log).read_text()}"
             time.sleep(0.1)
+
+    def _greets(self, name: str) -> bool:
+        with suppress(OSError), socket.socket() as client:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, self._link.encode())
+            client.settimeout(1.0)
+            client.connect((self.address(name), 22))
+            return client.recv(4) == b"SSH-"
+        return False
+
+    def _has_own_root(self, name: str) -> bool:
+        return subprocess.run(self._inside(name, ["true"]), capture_output=True, check=False).returncode == 0
+
+    def _inside(self, name: str, command: Sequence[str]) -> list[str]:
+        return hosts.inside(self._first_process(name), self.directory / name, command)
+
+    def _first_process(self, name: str) -> int:
+        # The pid of a process that has ended may be another's by now.
+        assert self._running[name].poll() is None, f"{name} is off"
+        return hosts.first_process(self._running[name].pid)
 
     def run(self, name: str, *command: str, stdin: bytes = b"") -> str:
         """Runs a command there, and returns what it wrote; it must succeed."""
-        inside = hosts.inside(hosts.first_process(self._running[name].pid), command)
-        done = subprocess.run(inside, input=stdin, capture_output=True, check=False)
+        done = subprocess.run(self._inside(name, command), input=stdin, capture_output=True, check=False)
         assert done.returncode == 0, f"{name}: {' '.join(command)}: {done.stdout!r} {done.stderr!r}"
         return done.stdout.decode()
 
@@ -134,7 +170,7 @@ class Machines:
 
     def power_off(self, names: Sequence[str]) -> None:
         """As a power failure does."""
-        hosts.power_off(frozenset(hosts.first_process(self._running[name].pid) for name in names))
+        hosts.power_off(frozenset(map(self._first_process, names)))
         for name in names:
             self._running.pop(name).wait()
 

@@ -29,7 +29,7 @@ class VirtualMachines(Machines):
     def _start(self, name: str) -> None:
         here = self.directory / name
         here.mkdir(exist_ok=True)
-        switch = ["nsenter", f"--net=/proc/{self._switch}/ns/net"]
+        switch = hosts.in_network_of(self._switch)
         hosts.unplug(name, self._switch)
         plug = f"ip tuntap add {name} mode tap && ip link set {name} master br0 up"
         subprocess.run([*switch, "sh", "-c", plug], check=True)
@@ -40,6 +40,9 @@ class VirtualMachines(Machines):
             f"ip={self.address(name)}:::255.255.255.0:{name}:eth0:off", f"systemd.hostname={name}",
             memory_mib=_MEMORY_MIB, inside=switch,
         )  # fmt: skip
+
+    def _has_own_root(self, name: str) -> bool:
+        return True
 
     def run(self, name: str, *command: str, stdin: bytes = b"") -> str:
         done = subprocess.run(
