@@ -28,7 +28,7 @@ from swarmlet.agent.task_store import TableMemory, TaskStore
 from swarmlet.agent.usage_history import UsageHistory
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound, NotLeader, SwarmletError, Unavailable
+from swarmlet.api.errors import AlreadyExists, NotFound, NotLeader, SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.network.reachability import Probe, Reachability
 from swarmlet.network.table import EndpointTable, ServiceProxy
@@ -109,7 +109,8 @@ class Agent:
             now=now,
         )
         self._worker.routers.hooks = HookRelay(link.call_hook)
-        self._readiness = Readiness(runtime, link)
+        self._readiness = Readiness(runtime, link, address=address, boot_id=boot_id)
+        self.report_copy = self._readiness.report_copy
         self._meter = UsageMeter(self._worker)
         self._history = UsageHistory(self._worker)
         self._description = pb.NodeDescription()
@@ -132,8 +133,8 @@ class Agent:
     async def run(self) -> None:
         """Works until `stop` or cancellation; tasks go on running afterwards.
 
-        Raises NotFound if this node is not, or no longer, part of the swarm; its tasks run until
-        `remove_all_tasks`.
+        Raises NotFound if this node is not, or no longer, part of the swarm, and AlreadyExists if this
+        server is a copy of the node's; its tasks run until `remove_all_tasks`.
         """
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
@@ -248,7 +249,7 @@ class Agent:
             redirected = False
             try:
                 await self._hold_session()
-            except NotFound:
+            except (NotFound, AlreadyExists):
                 raise
             except NotLeader as error:
                 redirected = bool(error.leader_address) and not was_redirected
@@ -294,6 +295,7 @@ class Agent:
             if not first.HasField("session"):
                 raise Unavailable("the manager's first message did not describe the session")
             self.cut_off_since = None
+            self._worker.has_had_session.set()
             self._take_session_info(first.session)
             log.info("session with the leader", heartbeat_seconds=round(self._period_seconds, 3))
             self._reporter.restart()

@@ -6,12 +6,14 @@ Used by the agent. Slow answers, and short absences such as a restart of the eng
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
 import structlog
 
 from swarmlet.agent.link import ManagerLink
-from swarmlet.api import pb
-from swarmlet.api.errors import NotFound, SwarmletError, Unavailable
+from swarmlet.api import copies, pb
+from swarmlet.api.errors import AlreadyExists, NotFound, SwarmletError, Unavailable
 from swarmlet.runtime.base import Runtime
 from swarmlet.util.task_set import cancel
 
@@ -35,7 +37,8 @@ class NotReady(Unavailable):
 class Readiness:
     """Call `close` at the end."""
 
-    def __init__(self, runtime: Runtime, link: ManagerLink) -> None:
+    def __init__(self, runtime: Runtime, link: ManagerLink, *, address: str = "", boot_id: str = "") -> None:
+        self._report = partial(pb.NotReady, address=address, boot_id=boot_id)
         self._runtime = runtime
         self._link = link
         self.reason = ""
@@ -80,21 +83,35 @@ class Readiness:
         return description
 
     async def report_reason(self) -> None:
-        """Tells the managers the reason. Raises NotFound if this node is not part of the swarm."""
+        """Tells the managers the reason. Raises NotFound or AlreadyExists, as `Agent.run` does."""
         now = asyncio.get_running_loop().time()
         if self.reason == self._reported and now - self._reported_at < REPORT_AGAIN_SECONDS:
             return
         try:
-            async with asyncio.timeout(REPORT_SECONDS), self._link.session() as session:
-                await session.send(pb.AgentMessage(not_ready=pb.NotReady(reason=self.reason)))
-                async for _ in session:
-                    pass
-        except NotFound:
+            await self._send(pb.AgentMessage(not_ready=self._report(reason=self.reason)))
+        except (NotFound, AlreadyExists):
             raise
         except (SwarmletError, TimeoutError) as error:
             log.debug("could not tell the managers that this node is not ready", error=repr(error))
             return
         self._reported, self._reported_at = self.reason, now
+
+    async def report_copy(self) -> None:
+        """Keeps telling the leader that this server is a copy, until cancelled."""
+        while True:
+            # A manager that does not lead names the leader for the next attempt.
+            for _ in range(3):
+                with suppress(SwarmletError, TimeoutError):
+                    with suppress(AlreadyExists):
+                        await self._send(pb.AgentMessage(copy=self._report()))
+                    break
+            await asyncio.sleep(copies.REPORT_SECONDS)
+
+    async def _send(self, first: pb.AgentMessage) -> None:
+        async with asyncio.timeout(REPORT_SECONDS), self._link.session() as session:
+            await session.send(first)
+            async for _ in session:
+                pass
 
     async def close(self) -> None:
         await cancel(self._requesting)

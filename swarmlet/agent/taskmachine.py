@@ -57,6 +57,7 @@ class TaskMachine:
         changed: Callable[[TaskMachine], None],
         stopping: Callable[[TaskMachine], Sequence[TaskMachine]],
         running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
+        has_session: asyncio.Event,
     ) -> None:
         """`make_controller` is passed the callback for progress; `changed` is called after every new status.
 
@@ -79,6 +80,7 @@ class TaskMachine:
         self._changed = changed
         self._stopping = stopping
         self._running = running
+        self._has_session = has_session
         self._desired_changed = asyncio.Event()
         self._status_changed = asyncio.Event()
         self._is_still = asyncio.Event()
@@ -158,6 +160,9 @@ class TaskMachine:
             await self._desired_changed.wait()
         if self.task.one_off == pb.ONE_OFF_RUN:
             await self._has_client.wait()
+        if self.status.state < pb.TASK_STATE_RUNNING:
+            # An adopted task may not have started yet, and this server may be a copy of the node's.
+            await self._has_session.wait()
         await self._wait_for_predecessors()
         self._enter(pb.TASK_STATE_STARTING, "starting")
         async with self._running(self.task, self.controller):

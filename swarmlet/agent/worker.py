@@ -53,6 +53,8 @@ class Worker:
         self._description = pb.NodeDescription()
         self._tasks: dict[str, TaskMachine] = {}
         self._task_added = asyncio.Event()
+        self.has_had_session = asyncio.Event()
+        """Set by the agent. No task is started before."""
         self._removing: set[str] = set()
         self._services: dict[str, pb.ServiceEndpoints] = {}
         self._networks: dict[str, pb.Network] = {}
@@ -206,6 +208,7 @@ class Worker:
             changed=self._status_changed,
             stopping=self._stopping,
             running=self.routers.running,
+            has_session=self.has_had_session,
         )
         was_started = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING
         is_here = task.id in self._leftovers

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final
 
+from swarmlet.api.copies import REMEDY
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.control.quorum_errors import NO_LEADER
 from swarmlet.dashboard.rows import Row
@@ -243,6 +244,15 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         reason,
         node["since"],
         facts={"tasks": tasks},
+    )
+
+
+def copy_problem(node: Row) -> Problem | None:
+    if not node["copies"]:
+        return None
+    title = f"A copy of node {node['name']} is running"
+    return Problem(
+        WARNING, "node", f"copy-of-{node['id']}", title, "\n".join(node["copies"]), advice=f"{REMEDY}."
     )
 
 

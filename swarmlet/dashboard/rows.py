@@ -11,6 +11,7 @@ from typing import Any, Final
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.copies import describe_copies
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
@@ -42,6 +43,7 @@ def node_row(node: pb.Node) -> Row:
         "availability": word_of(pb.NodeAvailability, node.spec.availability),
         "message": node.status.message,
         "address": node.status.addr,
+        "copies": describe_copies(node),
         "since": seconds(node.updated_at),
         "cpus": described.resources.nano_cpus / 1e9,
         "memory": described.resources.memory_bytes,

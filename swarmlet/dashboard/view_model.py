@@ -182,6 +182,7 @@ class ViewModel:
             [
                 *managers,
                 *down,
+                *filter(None, map(problems.copy_problem, nodes.values())),
                 *disks,
                 *volumes,
                 *image_problems(services, self._rows["followed_tag"].values()),

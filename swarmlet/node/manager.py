@@ -63,6 +63,7 @@ from swarmlet.manager.volume_mover import run_moves
 from swarmlet.node.backup import file_format
 from swarmlet.node.backup.state import current_state
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.copies import check_original
 from swarmlet.node.leader_contact import record_outages
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
 from swarmlet.node.security.autolock import KeyReconciler
@@ -88,6 +89,7 @@ from swarmlet.transport.bootstrap import (
 )
 from swarmlet.transport.dialer import Dialer, admit, admit_agent
 from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, channel, server_credentials
+from swarmlet.transport.tls import caller_host
 from swarmlet.util.task_set import TaskSet, cancel
 
 FORWARD_SECONDS = 10.0
@@ -202,7 +204,10 @@ class Manager:
         return self.raft.core.members.get(self.raft.node_id) == self.address
 
     async def start(self) -> None:
-        """Opens the ports and begins to take part. Raises SwarmletError when a port is taken."""
+        """Opens the ports and begins to take part. Raises SwarmletError if a port is taken, or in a copy."""
+        node_id, dial = self.raft.node_id, Dialer(self._identity, AGENT_PROTOCOL)
+        logged = self.raft.core.members.get(node_id, "")
+        await check_original(dial, node_id, logged=logged, advertised=self.address)
         await self._open_ports()
         outages = record_outages(self._leader_contact, self.raft, self.store, self._now, self._outages)
         self._tasks = [
@@ -255,7 +260,10 @@ class Manager:
         host, port = split_address(self._config.listen_addr)
         server = grpc.aio.server(interceptors=[self._interceptor], options=list(SERVER_OPTIONS))
         raft_pb2_grpc.add_RaftMembershipServicer_to_server(
-            MembershipServicer(self.raft, is_demoted=self._peer_roles.is_demoted), server
+            MembershipServicer(
+                self.raft, is_demoted=self._peer_roles.is_demoted, check_host=self._check_host
+            ),
+            server,
         )
         dispatcher_pb2_grpc.add_DispatcherServicer_to_server(
             DispatcherService(
@@ -323,7 +331,12 @@ class Manager:
 
     def _admit_manager(self, transport: asyncio.BaseTransport) -> Peer:
         cluster_id = self._identity().cluster_id
-        return admit(transport, cluster_id=cluster_id, is_removed=self._peer_roles.is_removed)
+        caller = admit(transport, cluster_id=cluster_id, is_removed=self._peer_roles.is_removed)
+        self._check_host(caller, caller_host(transport))
+        return caller
+
+    def _check_host(self, caller: Peer, host: str) -> None:
+        self._peer_roles.check_host(caller, host, connected_from=self._streams.host_of(caller.node_id))
 
     def _admit_agent(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
         caller, host = admit_agent(transport, cluster_id=self._identity().cluster_id)

@@ -14,6 +14,7 @@ from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Un
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
 from swarmlet.control.grpc import RESPONSE_TRAILER, reporting_errors
+from swarmlet.manager.grpc import host_of
 from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store, Transaction
@@ -44,8 +45,12 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
     A manager can only add itself.
     """
 
-    def __init__(self, raft: RaftNode, *, is_demoted: Callable[[Peer], bool]) -> None:
+    def __init__(
+        self, raft: RaftNode, *, is_demoted: Callable[[Peer], bool], check_host: Callable[[Peer, str], None]
+    ) -> None:
+        """`check_host` raises if the caller at that IP address may be a copy of a manager."""
         self._raft = raft
+        self._check_host = check_host
         self._is_demoted = is_demoted
 
     async def Join(  # noqa: N802 - the service's name
@@ -57,6 +62,7 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
         if peer.node_id != request.member.node_id:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "a manager can only add itself")
         async with reporting_errors(context):
+            self._check_host(peer, host_of(context.peer()))
             await self._check_role(peer)
             await self._raft.add_member(request.member)
         return pb.JoinMemberResponse(members=self._raft.members)
@@ -68,6 +74,7 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
     ) -> pb.RemoveMemberResponse:
         peer = peer_of(context)
         async with reporting_errors(context):
+            self._check_host(peer, host_of(context.peer()))
             if peer.node_id != request.node_id:
                 # A manager that was demoted meanwhile may still leave.
                 await self._check_role(peer)

@@ -22,7 +22,14 @@ from swarmlet.agent.agent import Agent
 from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.api.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    NotFound,
+    SwarmletError,
+    Unavailable,
+    UnknownOutcome,
+)
 from swarmlet.api.ids import new_id
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.ca.identity import Identity
@@ -32,6 +39,7 @@ from swarmlet.node import manager_loader
 from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
+from swarmlet.node.copies import CopyMark, OriginalAnswers, answers_at
 from swarmlet.node.memory import trim_periodically
 from swarmlet.node.networks import network_of, table_file
 from swarmlet.node.runtimes import start_cleanup
@@ -93,6 +101,7 @@ class SwarmNode:
         self.manager: Manager | None = None
         self.error = ""
         """Why this node can no longer take part in the swarm, for the user; empty while it can."""
+        self._copy = CopyMark(state.worker / "copy")
         self._failure = failure
         self._role = RoleFollower(
             certified=lambda: self.identity.role,
@@ -155,17 +164,13 @@ class SwarmNode:
 
     async def reaches_itself(self) -> bool:
         """Whether this manager, and no other, answers at the address that it advertises."""
-        try:
-            async with asyncio.timeout(REACH_SECONDS):
-                own_id, address = self.identity.node_id, self.membership.advertise_addr
-                transport = await self._dial(own_id, address, asyncio.Protocol)
-        except (OSError, TimeoutError):
-            return False
-        transport.close()
-        return True
+        return await answers_at(
+            self._dial, self.identity.node_id, self.membership.advertise_addr, REACH_SECONDS
+        )
 
     def _from_here(self, address: str) -> str:
-        return address_from_here(address, self.membership.advertise_addr, self._config.listen_addr)
+        own = "" if self._copy.reason else self.membership.advertise_addr
+        return address_from_here(address, own, self._config.listen_addr)
 
     async def task_usages(self) -> list[tuple[pb.Task, Usage]]:
         """The present resource usage of the tasks on this node."""
@@ -179,8 +184,14 @@ class SwarmNode:
         Raises an error that keeps the manager from starting; the agent starts without any manager.
         """
         await self.network.start()
-        if self.identity.role == pb.NODE_ROLE_MANAGER:
-            await self._start_manager()
+        if self.identity.role == pb.NODE_ROLE_MANAGER and not self._copy.reason:
+            try:
+                await self._start_manager()
+            except OriginalAnswers as error:
+                await asyncio.to_thread(self._copy.set, error)
+        if self._copy.reason:
+            self._spawn(self._stay_out_as_copy(), "agent")
+            return
         self._spawn(self._run_agent(), "agent")
         self._spawn(self._role.run(), "role")
         self._spawn(self._renewer.run(), "certificate")
@@ -254,11 +265,24 @@ class SwarmNode:
                 '"swarmlet swarm join" to let it join again as a new node'
             )
             log.error("this node was removed from the swarm; its tasks are stopped", remedy=self.error)
-            manager, self.manager = self.manager, None
-            if manager is not None:
-                await run_to_completion(manager.stop())
-            await self.agent.remove_all_tasks()
-            await self.network.clear()
+            await self._give_up_work()
+        except AlreadyExists as error:
+            await asyncio.to_thread(self._copy.set, error)
+            await self._stay_out_as_copy()
+
+    async def _stay_out_as_copy(self) -> None:
+        self.error = self._copy.advice
+        log.error("this server is a copy of another node, and is refused", remedy=self.error)
+        await cancel(*(task for task in self._tasks if task.get_name() in ("role", "join", "certificate")))
+        self._spawn(self.agent.report_copy(), "copy")
+        await self._give_up_work()
+
+    async def _give_up_work(self) -> None:
+        manager, self.manager = self.manager, None
+        if manager is not None:
+            await run_to_completion(manager.stop())
+        await self.agent.remove_all_tasks()
+        await self.network.clear()
 
     async def leave_group(self) -> str:
         """Removes this manager from the raft group if the others can do without it; call it only to leave.
@@ -284,7 +308,7 @@ class SwarmNode:
     def _cut_off_seconds(self) -> float:
         """For how long no manager has answered this node as its leader; 0 while one does."""
         # A node that is not ready has no session, even if there is a leader.
-        return 0.0 if self.agent.why_not_ready else self.agent.cut_off_seconds
+        return 0.0 if self.agent.why_not_ready or self.error else self.agent.cut_off_seconds
 
     def without_managers(self) -> str:
         """A warning once this node has not reached a leader for long; empty otherwise."""
@@ -486,7 +510,7 @@ class SwarmNode:
 
     def _managers_by_own_log(self) -> Sequence[str]:
         if self.manager is None:
-            return ()
+            return self._copy.managers
         return (self.manager.address, *self.manager.raft.peer_addresses())
 
     def _managers_changed(self, managers: Sequence[pb.ManagerAddress]) -> None:

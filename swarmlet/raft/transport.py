@@ -25,6 +25,7 @@ from swarmlet.api.wire import MESSAGE_BYTES_MAX
 from swarmlet.raft.node import PeerEvents
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
+from swarmlet.transport.tls import caller_host
 from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import TaskSet
 
@@ -191,6 +192,11 @@ class PeerStreams:
         stream = self._current[peer] = _Stream(peer, self._on_message, self._ended)
         return stream
 
+    def host_of(self, peer: str) -> str:
+        """The IP address that the peer's present connection comes from; empty without one."""
+        stream = self._current.get(peer)
+        return stream.host if stream is not None else ""
+
     def end_of(self, is_removed: Callable[[str], bool]) -> None:
         """Closes the connections of removed nodes."""
         for peer, stream in list(self._current.items()):
@@ -214,6 +220,10 @@ class _Stream(Connection):
         self._ended = ended
         self._is_waiting = False
         self._frames = Frames()
+
+    @property
+    def host(self) -> str:
+        return caller_host(self._transport) if self.is_open else ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)

@@ -105,9 +105,7 @@ class Hello(_message.Message):
     address: _builtins.str
     """Where the agent is reached by others; empty: as the manager sees it."""
     boot_id: _builtins.str
-    """Per daemon start: two sessions of one node with different ids means that
-    the older is dead.
-    """
+    """Per daemon start."""
     takes_changes: _builtins.bool
     """The agent takes up ServiceEndpointsChanges."""
     services_digest: _builtins.bytes
@@ -145,15 +143,22 @@ class NotReady(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REASON_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    BOOT_ID_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
+    address: _builtins.str
+    """As in Hello."""
+    boot_id: _builtins.str
     def __init__(
         self,
         *,
         reason: _builtins.str = ...,
+        address: _builtins.str = ...,
+        boot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -300,9 +305,10 @@ class AgentMessage(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
-        """The first, exactly once, unless that is not_ready."""
+        """The first, exactly once, unless that is not_ready or copy."""
 
     @_builtins.property
     def heartbeat(self) -> Global___Heartbeat: ...
@@ -316,6 +322,10 @@ class AgentMessage(_message.Message):
     def usage(self) -> Global___UsageReport: ...
     @_builtins.property
     def not_ready(self) -> Global___NotReady: ...
+    @_builtins.property
+    def copy(self) -> Global___NotReady:
+        """Instead of a hello, from a server that knows that it is a copy of the node's. It is refused."""
+
     def __init__(
         self,
         *,
@@ -326,12 +336,13 @@ class AgentMessage(_message.Message):
         description: _objects_pb2.NodeDescription | None = ...,
         usage: Global___UsageReport | None = ...,
         not_ready: Global___NotReady | None = ...,
+        copy: Global___NotReady | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

@@ -1297,6 +1297,7 @@ class NodeDescription(_message.Message):
     RELEASED_ADDRESSES_FIELD_NUMBER: _builtins.int
     PUSHED_IMAGES_FIELD_NUMBER: _builtins.int
     REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_AT_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -1333,6 +1334,8 @@ class NodeDescription(_message.Message):
     def pushed_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the pushed images that its engine has."""
 
+    @_builtins.property
+    def certificate_expires_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -1352,10 +1355,11 @@ class NodeDescription(_message.Message):
         released_addresses: _abc.Iterable[Global___AddressLease] | None = ...,
         pushed_images: _abc.Iterable[_builtins.str] | None = ...,
         reboot_required: _builtins.bool = ...,
+        certificate_expires_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1402,6 +1406,35 @@ class NodeShare(_message.Message):
 Global___NodeShare: _TypeAlias = NodeShare  # noqa: Y015
 
 @_typing.final
+class NodeCaller(_message.Message):
+    """A daemon that has called the leader with a node's certificate."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDR_FIELD_NUMBER: _builtins.int
+    SOURCE_ADDR_FIELD_NUMBER: _builtins.int
+    BOOT_ID_FIELD_NUMBER: _builtins.int
+    addr: _builtins.str
+    """The address that it advertises."""
+    source_addr: _builtins.str
+    """The address that it has called from, if that is another."""
+    boot_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        addr: _builtins.str = ...,
+        source_addr: _builtins.str = ...,
+        boot_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "boot_id", b"boot_id", "source_addr", b"source_addr"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeCaller: _TypeAlias = NodeCaller  # noqa: Y015
+
+@_typing.final
 class NodeStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1409,11 +1442,16 @@ class NodeStatus(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     ADDR_FIELD_NUMBER: _builtins.int
     IS_FROM_BACKUP_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     addr: _builtins.str
     is_from_backup: _builtins.bool
     """The node is from a restored backup and has not been heard of since: its host may join as a new node."""
+    @_builtins.property
+    def caller(self) -> Global___NodeCaller:
+        """Present if the node has called from another address than it advertises."""
+
     def __init__(
         self,
         *,
@@ -1421,10 +1459,11 @@ class NodeStatus(_message.Message):
         message: _builtins.str = ...,
         addr: _builtins.str = ...,
         is_from_backup: _builtins.bool = ...,
+        caller: Global___NodeCaller | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "is_from_backup", b"is_from_backup", "message", b"message", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "is_from_backup", b"is_from_backup", "message", b"message", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1471,6 +1510,7 @@ class Node(_message.Message):
     INGRESS_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -1502,6 +1542,10 @@ class Node(_message.Message):
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
         """The answers to NodeDescription.lease_requests. From feature level 3 on."""
 
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCaller]:
+        """Copies of its server that are running, and are refused."""
+
     def __init__(
         self,
         *,
@@ -1517,10 +1561,11 @@ class Node(_message.Message):
         ingress: Global___NetworkAttachment | None = ...,
         shares: _abc.Iterable[Global___NodeShare] | None = ...,
         leases: _abc.Iterable[Global___AddressLease] | None = ...,
+        copies: _abc.Iterable[Global___NodeCaller] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

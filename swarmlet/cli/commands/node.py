@@ -80,9 +80,12 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
     if template or quiet:
         return
+    from swarmlet.api.copies import REMEDY, describe_copies
     from swarmlet.api.departure import describe_departure
 
     for found in nodes:
+        for copy in describe_copies(found):
+            echo(f"{copy}. {REMEDY}", err=True)
         # "Down" already says that the heartbeats have failed.
         if found.status.message not in ("", "heartbeat failure"):
             state = pretty_word(word_of(pb.NodeState, found.status.state))

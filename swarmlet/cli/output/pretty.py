@@ -10,6 +10,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.copies import describe_copies
 from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
@@ -348,6 +349,7 @@ def _node(node: pb.Node) -> str:
         *_filled((" Message:              \t", pretty_word(node.status.message))),
         " Availability:         \t" + pretty_word(word_of(pb.NodeAvailability, node.spec.availability)),
         *_filled((" Address:\t\t", node.status.addr)),
+        *(f" {copy}" for copy in describe_copies(node)),
         *_filled((" Data Path:\t\t", data_path_text(description.data_path))),
         *_manager_status(node),
         "Platform:",

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import TypeVar
 
@@ -30,6 +32,7 @@ from swarmlet.cli.requests import warn
 
 _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
+_SESSION_TIMEOUT_SECONDS = 5.0
 _RESTORE_TIMEOUT_SECONDS = 600.0
 
 Response = TypeVar("Response")
@@ -148,7 +151,7 @@ def add_nodes(
         if host.membership is None:
             host.check_new()
         else:
-            _check_member(client, host, cluster.id, role)
+            _check_member(client, options, host, cluster.id, role)
         former[host] = replace.find_former(client, host)
 
     def add(host: Host) -> None:
@@ -209,7 +212,7 @@ def check_state(host: Host) -> None:
         raise CliError(f'it is a locked manager: run "swarmlet -H {host.destination.url} swarm unlock"')
 
 
-def _check_member(client: Client, host: Host, cluster_id: str, role: str) -> None:
+def _check_member(client: Client, options: GlobalOptions, host: Host, cluster_id: str, role: str) -> None:
     assert host.membership is not None
     leave = f'"swarmlet -H {host.destination.url} swarm leave'
     with host.step("check the host"):
@@ -220,8 +223,29 @@ def _check_member(client: Client, host: Host, cluster_id: str, role: str) -> Non
             found = client.get(pb.Node, host.membership.node_id)
         except NotFound:
             raise Refused(f'it was removed from this swarm: first run {leave} --force"') from None
+        is_elsewhere = found.status.state == pb.NODE_STATE_READY and found.status.addr not in host.addresses
+        # The only other error of a node is that it was removed.
+        if host.membership.state == "error" or (is_elsewhere and _lacks_session(options, host)):
+            raise Refused(
+                f"it is a copy of node {found.description.hostname} at {found.status.addr}, and has its id. "
+                f'To make it a node of its own, run {leave} --force", give it another hostname, and add it '
+                "again. It keeps the copied volumes"
+            )
         if role == "worker" and found.spec.role == pb.NODE_ROLE_MANAGER:
             raise Refused(f'it is a manager: run "swarmlet node demote {found.description.hostname}"')
+
+
+def _lacks_session(options: GlobalOptions, host: Host) -> bool:
+    """Whether the host's daemon says that it has had no session with the leader for some seconds."""
+    deadline = time.monotonic() + _SESSION_TIMEOUT_SECONDS
+    # The user may not be in the group swarmlet yet.
+    with suppress(CliError):
+        daemon = connect(options, host)
+        while not daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).session_transport:
+            if time.monotonic() > deadline:
+                return True
+            time.sleep(_SESSION_TIMEOUT_SECONDS / 10)
+    return False
 
 
 def _context_for(host: Host, name: str) -> tuple[str, list[str]]:

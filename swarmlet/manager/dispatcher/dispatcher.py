@@ -36,6 +36,7 @@ from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, ta
 from swarmlet.manager.dispatcher.assignments.networks import ShownNetworks
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
 from swarmlet.manager.dispatcher.assignments.router import RouterSecrets, concerns_routers
+from swarmlet.manager.dispatcher.copies import Copies, caller_of
 from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
 from swarmlet.manager.dispatcher.metrics import TaskMetrics
@@ -105,6 +106,7 @@ class Dispatcher:
         self.draining = DrainingTasks(store, self.sessions)
         self.statuses = StatusWriter(store, now=now)
         self._liveness = Liveness(store, now=now, period_seconds=self._period_seconds)
+        self._copies = Copies(store, self._liveness, managers)
         self._descriptions = Descriptions(store)
 
     # ---- the leader's part
@@ -119,6 +121,7 @@ class Dispatcher:
                 group.create_task(self._watch())
                 group.create_task(self.statuses.run())
                 group.create_task(self._liveness.run())
+                group.create_task(self._copies.run())
         finally:
             self._leads.clear()
             self.draining.clear()
@@ -413,29 +416,37 @@ class Dispatcher:
         `peer_address` is the agent's host as this manager sees it, `first` the agent's first message. If that
         says that the node is not ready, stores this and returns None. Raises NotLeader, NotFound for a node
         that is not part of this swarm, InvalidArgument for any other first message than a hello, Unavailable
-        when the node could not be stored.
+        when the node could not be stored, and what `Copies.admit` raises.
         """
         if not self._leads.is_set():
             raise NotLeader
-        if first.WhichOneof("message") not in ("hello", "not_ready"):
+        if first.WhichOneof("message") not in validation.FIRST_MESSAGES:
             raise InvalidArgument("a session begins with a hello message")
-        validation.check_hello(first.hello)
+        caller = caller_of(first, peer_address)
+        validation.check_hello(pb.Hello(address=caller.addr, boot_id=caller.boot_id))
+        validation.check_description(first.hello.description)
+        # First: the calls of a copy must not keep a dead node from going Down.
+        await self._copies.refuse_known(node_id, caller, is_copy=first.HasField("copy"))
         with self._liveness.answering(node_id):
             # A leader that was replaced without noticing has an old state. By that, it might call the node
             # unknown, or have it remove tasks that it was given since.
             await self._barrier()
+            if first.HasField("copy"):
+                raise unknown_node(node_id)
             async with self._opening:
-                return await self._open(node_id, peer_address, first, sink)
+                if caller.boot_id or first.HasField("not_ready"):
+                    await self._copies.admit(node_id, caller)
+                return await self._open(node_id, caller, first, sink)
 
     async def _open(
-        self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
+        self, node_id: str, caller: pb.NodeCaller, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | None:
         if first.HasField("not_ready"):
             await self._liveness.not_ready(node_id, first.not_ready.reason)
             return None
         hello = first.hello
         period_seconds = self._jittered(self._period_seconds())
-        await self._liveness.register(node_id, hello, hello.address or peer_address, period_seconds)
+        await self._liveness.register(node_id, hello, caller, period_seconds)
         begin = partial(self._begin_session, node_id, sink, hello, period_seconds)
         return await begun(self.store.time_slicer, begin)
 
@@ -457,6 +468,7 @@ class Dispatcher:
         if session.closed.is_set() or not self.leads:
             return
         self._liveness.record_heartbeat(session.node_id, session.period_seconds)
+        self._copies.heard(session.node_id)
         try:
             self._receive(session, message)
         except SwarmletError as error:
@@ -465,6 +477,7 @@ class Dispatcher:
     def receive_heartbeat(self, session: Session) -> None:
         """Handles a heartbeat that another manager has already answered."""
         self._liveness.record_heartbeat(session.node_id, session.period_seconds)
+        self._copies.heard(session.node_id)
         self.heartbeat_delay_seconds.observe(session.note_heartbeat())
 
     def expect_back(self, session: Session) -> None:
@@ -487,7 +500,7 @@ class Dispatcher:
             case "description":
                 validation.check_description(message.description)
                 self._descriptions.take(session, message.description)
-            case "hello" | "not_ready":
+            case "hello" | "not_ready" | "copy":
                 raise InvalidArgument("a session has one hello message, at its beginning")
             case None:
                 # The agent has a newer version, and must not lose its session for that.

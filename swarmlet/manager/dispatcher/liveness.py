@@ -56,18 +56,26 @@ class Liveness:
         # A node must not be marked DOWN and READY at the same time.
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._wake = asyncio.Event()
+        self.time = self._clock.time
+        self.first_deadline = 0.0
+        """Until when nodes may take to find this leader."""
+
+    @property
+    def grace_seconds(self) -> float:
+        return MISSED_PERIODS * self._period_seconds()
 
     def begin(self) -> None:
         """Starts the grace period of every stored node; called when this manager begins to lead."""
         at = self._clock.time()
-        grace_seconds = MISSED_PERIODS * self._period_seconds() + RETURN_SECONDS * len(self._store.view.nodes)
+        grace_seconds = self.grace_seconds + RETURN_SECONDS * len(self._store.view.nodes)
         if any(map(restart_grace_seconds, self._store.view.nodes.find("manager", True))):
             grace_seconds = max(grace_seconds, AFTER_RESTART_SECONDS)
+        self.first_deadline = at + grace_seconds
         self._deadlines.clear()
         self._restarting.clear()
         for node in self._store.view.nodes:
             if node.status.state != pb.NODE_STATE_DOWN:
-                self._deadlines[node.id] = at + grace_seconds
+                self._deadlines[node.id] = self.first_deadline
         self._wake.set()
 
     @property
@@ -103,7 +111,9 @@ class Liveness:
         self._restarting.discard(node_id)
         self._locks.pop(node_id, None)
 
-    async def register(self, node_id: str, hello: pb.Hello, address: str, period_seconds: float) -> None:
+    async def register(
+        self, node_id: str, hello: pb.Hello, caller: pb.NodeCaller, period_seconds: float
+    ) -> None:
         """Stores the node as READY, with its description.
 
         Raises NotFound for a node that is not of this cluster, or what the store raises.
@@ -115,12 +125,12 @@ class Liveness:
             # Again: it may have been marked DOWN meanwhile, and a node that is DOWN has no deadline.
             self.record_heartbeat(node_id, period_seconds)
             # Hardly any node comes back changed, and under a new leader all come back at once.
-            if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, hello, address)):
-                await self._store.update(functools.partial(_make_ready, node_id, hello, address))
+            if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, hello, caller)):
+                await self._store.update(functools.partial(_make_ready, node_id, hello, caller))
 
-    def _is_change(self, node_id: str, hello: pb.Hello, address: str) -> bool:
+    def _is_change(self, node_id: str, hello: pb.Hello, caller: pb.NodeCaller) -> bool:
         node = self._store.view.nodes.get(node_id)
-        return node is None or _as_ready(node, hello, address) != node
+        return node is None or _as_ready(node, hello, caller) != node
 
     async def not_ready(self, node_id: str, reason: str) -> None:
         """Stores as DOWN a node that has reported that it can run no tasks. Raises as `register`."""
@@ -178,7 +188,7 @@ class Liveness:
             grace_seconds = restart_grace_seconds(node)
             if grace_seconds and node_id not in self._restarting:
                 self._restarting.add(node_id)
-                self._deadlines[node_id] += grace_seconds - MISSED_PERIODS * self._period_seconds()
+                self._deadlines[node_id] += grace_seconds - self.grace_seconds
                 return
             reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
             try:
@@ -224,19 +234,24 @@ def unknown_node(node_id: str) -> NotFound:
     )
 
 
-def _make_ready(node_id: str, hello: pb.Hello, address: str, transaction: Transaction) -> None:
+def _make_ready(node_id: str, hello: pb.Hello, caller: pb.NodeCaller, transaction: Transaction) -> None:
     node = transaction.get(pb.Node, node_id)
     if node is None:
         raise unknown_node(node_id)
-    changed = _as_ready(node, hello, address)
+    changed = _as_ready(node, hello, caller)
     if changed != node:
         transaction.update(changed)
 
 
-def _as_ready(node: pb.Node, hello: pb.Hello, address: str) -> pb.Node:
+def _as_ready(node: pb.Node, hello: pb.Hello, caller: pb.NodeCaller) -> pb.Node:
     changed = pb.Node()
     changed.CopyFrom(node)
-    changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=address))
+    changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=caller.addr))
+    # Only where the address alone does not tell who has the node's place: most restarts need no write.
+    if caller.boot_id and caller.boot_id == node.status.caller.boot_id:
+        changed.status.caller.CopyFrom(node.status.caller)
+    elif caller.source_addr:
+        changed.status.caller.CopyFrom(caller)
     if hello.HasField("description"):
         changed.description.CopyFrom(hello.description)
     return changed

@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 import structlog
 
 from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store
+from swarmlet.transport.addresses import host_of
 from swarmlet.transport.authorization import Peer
 
 log = structlog.get_logger(__name__)
@@ -35,6 +37,19 @@ class PeerRoles:
         node = self.store.view.nodes.get(peer.node_id)
         is_manager = node is not None and node.spec.role == pb.NODE_ROLE_MANAGER
         return not is_manager and not self._is_behind(peer)
+
+    def check_host(self, peer: Peer, host: str, *, connected_from: str) -> None:
+        """Raises Unavailable if the manager that calls from `host` may be a copy of another one's server.
+
+        `connected_from` is where that manager's present connection comes from. Keepalives end it within
+        seconds if its host is gone.
+        """
+        if (address := self.raft.core.members.get(peer.node_id)) and host == host_of(address):
+            return
+        copies = (self.store.view.nodes.get(peer.node_id) or pb.Node()).copies
+        is_known = any(host == (each.source_addr or each.addr) for each in copies)
+        if is_known or peer.node_id == self.raft.node_id or connected_from not in ("", host):
+            raise Unavailable(f"manager {peer.node_id} runs elsewhere: the server at {host} may be a copy")
 
     def _is_behind(self, peer: Peer) -> bool:
         """Whether this manager's state may be older than the role in the caller's certificate.

@@ -36,7 +36,9 @@ class Leads:
 @asynccontextmanager
 async def a_manager(raft: object, *, is_demoted: bool) -> AsyncIterator[str]:
     server = grpc.aio.server()
-    servicer = MembershipServicer(cast(RaftNode, raft), is_demoted=lambda _: is_demoted)
+    servicer = MembershipServicer(
+        cast(RaftNode, raft), is_demoted=lambda _: is_demoted, check_host=lambda *_: None
+    )
     raft_pb2_grpc.add_RaftMembershipServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -18,6 +18,7 @@ from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
 from swarmlet.manager.dispatcher.session import HEARTBEAT_ACK, Session
 from swarmlet.manager.dispatcher.transports.buffered_writer import MessageConnection
 from swarmlet.manager.dispatcher.transports.relay import Relay, RelayedSession
+from swarmlet.manager.dispatcher.validation import FIRST_MESSAGES
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.close_reason import ENDED, encode_close_reason
 from swarmlet.transport.framing import Frames
@@ -126,7 +127,7 @@ class _Stream(MessageConnection):
         if self.session is not None:
             self._relay.dispatcher.receive(self.session, message)
             return
-        is_beginning = not self._has_served or message.WhichOneof("message") in ("hello", "not_ready")
+        is_beginning = not self._has_served or message.WhichOneof("message") in FIRST_MESSAGES
         if is_beginning and not self._first.done():
             self._first.set_result(message)
             # An agent that hears nothing goes to another manager, and a thousand may have come at once.

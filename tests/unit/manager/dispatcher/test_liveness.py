@@ -218,7 +218,7 @@ def test_a_node_that_returns_while_it_is_called_down_is_waited_for_again() -> No
         with store.watching() as watcher:
             await asyncio.sleep(5.0)
             with liveness.answering(node.id):
-                await liveness.register(node.id, pb.Hello(), "10.0.0.2", 1.0)
+                await liveness.register(node.id, pb.Hello(), pb.NodeCaller(addr="10.0.0.2"), 1.0)
             await asyncio.sleep(20.0)
             changes = await watcher.next()
         running.cancel()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -10,7 +12,7 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import NotLeader, PermissionDenied
+from swarmlet.api.errors import NotLeader, PermissionDenied, Unavailable
 from swarmlet.ca.identity import Identity
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.node import manager as manager_module
@@ -19,6 +21,7 @@ from swarmlet.node.manager import Manager
 from swarmlet.node.membership import MembershipServicer
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
 from swarmlet.raft.node import RaftNode
+from swarmlet.raft.transport import PeerStreams
 from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from tests.builders import make_store
@@ -36,6 +39,7 @@ class FakeRaft:
             members=dict.fromkeys(members, ""), applied_index=APPLIED, term=5, generation=1
         )
         self.members = [pb.RaftMember(node_id=m) for m in members]
+        self.node_id = "m1"
         self.is_leader = is_leader
         self.heard: list[pb.RaftMessage] = []
         self.changes: list[tuple[str, str]] = []
@@ -105,6 +109,7 @@ def test_a_demoted_manager_relays_no_sessions(monkeypatch: pytest.MonkeyPatch) -
     manager = Manager.__new__(Manager)
     manager._identity = lambda: cast(Identity, SimpleNamespace(cluster_id="c1"))
     manager._peer_roles = standing(a_store(m2=WORKER), FakeRaft())
+    manager._streams = PeerStreams(lambda *_: None)
     manager._relayed = cast(RelayedSessions, SimpleNamespace(accept=accepted.append))
 
     with pytest.raises(PermissionDenied, match="is not a swarm manager any more"):
@@ -157,6 +162,9 @@ class FakeContext:
     def __init__(self) -> None:
         self.trailers: dict[str, str] = {}
 
+    def peer(self) -> str:
+        return "ipv4:10.0.0.9:4711"
+
     def set_trailing_metadata(self, trailers: tuple[tuple[str, str], ...]) -> None:
         self.trailers = dict(trailers)
 
@@ -165,10 +173,17 @@ class FakeContext:
 
 
 async def send_request(
-    monkeypatch: pytest.MonkeyPatch, raft: FakeRaft, store: Store, request: Any, context: FakeContext
+    monkeypatch: pytest.MonkeyPatch,
+    raft: FakeRaft,
+    store: Store,
+    request: Any,
+    context: FakeContext,
+    connected_from: str = "",
 ) -> None:
     monkeypatch.setattr(membership, "peer_of", lambda _: caller())
-    service = MembershipServicer(cast(RaftNode, raft), is_demoted=standing(store, raft).is_demoted)
+    roles = standing(store, raft)
+    check_host = partial(roles.check_host, connected_from=connected_from)
+    service = MembershipServicer(cast(RaftNode, raft), is_demoted=roles.is_demoted, check_host=check_host)
     is_join = isinstance(request, pb.JoinMemberRequest)
     await (service.Join if is_join else service.Remove)(request, cast(Any, context))
 
@@ -218,3 +233,36 @@ async def test_a_demoted_manager_takes_away_no_vote_but_its_own(monkeypatch: pyt
     await send_request(monkeypatch, raft, store, pb.RemoveMemberRequest(node_id="m2"), FakeContext())
 
     assert raft.changes == [("remove", "m2")]
+
+
+@pytest.mark.parametrize("request_", [JOIN, pb.RemoveMemberRequest(node_id="m2")])
+async def test_a_copy_neither_moves_nor_removes_the_original(monkeypatch, request_) -> None:
+    raft, store = FakeRaft("m1", "m2"), a_store(m2=MANAGER)
+
+    with pytest.raises(Refused, match="may be a copy"):
+        await send_request(monkeypatch, raft, store, request_, FakeContext(), connected_from="10.0.0.2")
+    assert raft.changes == []
+
+    await send_request(monkeypatch, raft, store, request_, FakeContext(), connected_from="")
+    assert len(raft.changes) == 1
+
+
+@pytest.mark.parametrize(
+    ("node_id", "host", "connected_from", "is_refused"),
+    [
+        ("m2", "10.0.0.9", "10.0.0.2", True),
+        ("m2", "10.0.0.9", "", False),
+        ("m2", "10.0.0.9", "10.0.0.9", False),
+        ("m2", "10.0.0.2", "10.0.0.9", False),
+        ("m2", "10.0.0.7", "", True),
+        ("m1", "10.0.0.9", "", True),
+    ],
+    ids=["original connected", "moved", "again", "original returns", "known copy", "copy of this one"],
+)
+def test_only_one_host_speaks_for_a_manager(node_id, host, connected_from, is_refused) -> None:
+    raft = FakeRaft("m1")
+    raft.core.members["m2"] = "10.0.0.2:2377"
+    store = make_store(pb.Cluster(id="c1"), pb.Node(id="m2", copies=[pb.NodeCaller(addr="10.0.0.7")]))
+
+    with pytest.raises(Unavailable) if is_refused else nullcontext():
+        standing(store, raft).check_host(caller(node_id), host, connected_from=connected_from)

@@ -1,0 +1,22 @@
+"""What users are told about a copy of a node's server: `Node.copies`."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+REPORT_SECONDS = 10.0
+"""How often a copy tells the leader that it is still there."""
+REMEDY = (
+    'Switch the copy off, or make it a node of its own: on it, run "swarmlet swarm leave --force" and give '
+    'it another hostname; then add it with "swarmlet node add USER@HOST"'
+)
+
+
+def describe_copy(node: pb.Node, copy: pb.NodeCaller) -> str:
+    address = copy.source_addr if copy.addr == node.status.addr else ""
+    name = node.description.hostname or node.id
+    return f"the server at {address or copy.addr} is a copy of node {name} at {node.status.addr}"
+
+
+def describe_copies(node: pb.Node) -> list[str]:
+    return sorted({f"Refused: {describe_copy(node, copy)}" for copy in node.copies})

@@ -1,0 +1,145 @@
+"""Tells a node that has moved from a copy of its server, such as a machine booted from a snapshot.
+
+Both have the node's certificate, and call from another address than the stored one. Such a caller waits. If
+the node stays silent meanwhile, the caller takes its place. If the node goes on talking, the caller is a
+copy: that is stored in `Node.copies`, so that every leader refuses it, also while the original is off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.copies import REPORT_SECONDS, describe_copy
+from swarmlet.api.departure import is_silent, restart_grace_seconds
+from swarmlet.api.errors import AlreadyExists, SwarmletError, Unavailable
+from swarmlet.manager.dispatcher.liveness import Liveness
+from swarmlet.store.store import Store, Transaction
+from swarmlet.transport.addresses import host_of
+
+COPIES_MAX = 8
+"""Stored for one node."""
+FORGET_SECONDS = 4 * REPORT_SECONDS
+"""After a caller's last attempt."""
+ABSENT_SECONDS = 15.0
+"""The wait for a node that restarts, or can run no tasks and repeats its reason only every 10 s."""
+_LOOPBACK = ("127.0.0.1", "::1")
+
+log = structlog.get_logger(__name__)
+
+
+def caller_of(first: pb.AgentMessage, peer_address: str) -> pb.NodeCaller:
+    """Who has sent a session's first message. `source_addr` is empty unless it tells more than `addr`."""
+    sender = getattr(first, str(first.WhichOneof("message")))
+    address = sender.address or peer_address
+    is_plain = peer_address in (address, *_LOOPBACK)
+    return pb.NodeCaller(addr=address, source_addr="" if is_plain else peer_address, boot_id=sender.boot_id)
+
+
+@dataclass
+class _Wait:
+    since: float
+    called_at: float
+    node_heard_at: float
+
+
+@dataclass(eq=False)
+class Copies:
+    store: Store
+    liveness: Liveness
+    managers: Callable[[], Sequence[pb.ManagerAddress]]
+    _waits: dict[str, dict[str, _Wait]] = field(init=False, default_factory=dict)
+    """By node id and boot id: the callers that wait, and the known copies."""
+
+    def heard(self, node_id: str) -> None:
+        """Records a sign of life from the daemon that has the node's place."""
+        for wait in self._waits.get(node_id, {}).values():
+            wait.node_heard_at = self.liveness.time()
+
+    async def refuse_known(self, node_id: str, caller: pb.NodeCaller, *, is_copy: bool) -> None:
+        """Raises AlreadyExists for a stored copy, and for one that has found out itself (`is_copy`)."""
+        node = self.store.view.nodes.get(node_id)
+        if node is not None and (is_copy or any(each.boot_id == caller.boot_id for each in node.copies)):
+            self._wait_of(node_id, caller)
+            await self._refuse(node, caller)
+
+    async def admit(self, node_id: str, caller: pb.NodeCaller) -> None:
+        """Returns if the caller is the node. Raises Unavailable while that is open, else AlreadyExists."""
+        node = self.store.view.nodes.get(node_id)
+        if node is not None and not self._is_in_place(node, caller):
+            wait = self._wait_of(node_id, caller)
+            is_absent = restart_grace_seconds(node) or not is_silent(node)
+            seconds = max(self.liveness.grace_seconds, ABSENT_SECONDS if is_absent else 0)
+            # Not sooner: what a daemon said before its end may still be on its way.
+            if wait.node_heard_at > wait.since + seconds and caller.boot_id:
+                await self._refuse(node, caller)
+            if wait.called_at < max(wait.node_heard_at + seconds, self.liveness.first_deadline):
+                raise Unavailable(f"the leader waits whether this node still answers at {node.status.addr}")
+        self._waits.get(node_id, {}).pop(caller.boot_id, None)
+        self.heard(node_id)
+
+    async def run(self) -> None:
+        """Forgets the callers that have stopped calling, until cancelled."""
+        self._waits.clear()
+        while True:
+            await asyncio.sleep(FORGET_SECONDS / 2)
+            oldest = self.liveness.time() - FORGET_SECONDS
+            self._waits = {
+                node_id: recent
+                for node_id, waits in self._waits.items()
+                if (recent := {boot: wait for boot, wait in waits.items() if wait.called_at > oldest})
+            }
+            with suppress(SwarmletError):
+                await self.store.batch(
+                    [partial(self._forget, n.id) for n in self.store.view.nodes if n.copies]
+                )
+
+    def _is_in_place(self, node: pb.Node, caller: pb.NodeCaller) -> bool:
+        status = node.status
+        if not status.addr or status.state == pb.NODE_STATE_UNKNOWN:
+            return True
+        if not caller.boot_id and caller.addr in (status.caller.source_addr, *_LOOPBACK):
+            # An older agent that is not ready names no address.
+            return True
+        # The managers have checked the new address of one of them already.
+        voting = (host_of(each.address) for each in self.managers() if each.node_id == node.id)
+        # A copy may advertise the original's address, if a user has named that.
+        is_same_host = caller.source_addr in ("", status.caller.source_addr)
+        is_same_daemon = bool(caller.boot_id) and caller.boot_id == status.caller.boot_id
+        return (caller.addr == status.addr or caller.addr in voting) and (is_same_host or is_same_daemon)
+
+    def _wait_of(self, node_id: str, caller: pb.NodeCaller) -> _Wait:
+        waits, time = self._waits.setdefault(node_id, {}), self.liveness.time()
+        wait = waits[caller.boot_id] = waits.pop(caller.boot_id, None) or _Wait(time, time, time)
+        wait.called_at = time
+        if len(waits) > 4 * COPIES_MAX:
+            del waits[next(iter(waits))]
+        return wait
+
+    async def _refuse(self, node: pb.Node, caller: pb.NodeCaller) -> None:
+        def add(transaction: Transaction) -> None:
+            if (stored := transaction.get(pb.Node, node.id)) is not None:
+                with transaction.edit(stored) as changed:
+                    others = [each for each in stored.copies if each.boot_id != caller.boot_id]
+                    del changed.copies[:]
+                    changed.copies.extend([*others, caller][:COPIES_MAX])
+
+        reason = describe_copy(node, caller)
+        if len(node.copies) < COPIES_MAX and all(each.boot_id != caller.boot_id for each in node.copies):
+            await self.store.update(add)
+            log.warning("refused a copy of a node", node=node.id, reason=reason)
+        raise AlreadyExists(reason)
+
+    def _forget(self, node_id: str, transaction: Transaction) -> None:
+        node = transaction.get(pb.Node, node_id) or pb.Node()
+        kept = [each for each in node.copies if each.boot_id in self._waits.get(node_id, ())]
+        if len(kept) < len(node.copies):
+            with transaction.edit(node) as changed:
+                del changed.copies[:]
+                changed.copies.extend(kept)
