@@ -8,21 +8,24 @@ layer has the same digest on every node, whichever engine built or copied it.
 from __future__ import annotations
 
 import gzip
-import hashlib
 import json
 import posixpath
+import shutil
+import subprocess
 import tarfile
+import tempfile
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import IO, Any, Final
+from typing import IO, Final
 
 from swarmlet.api import pb
 from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.cli.errors import CliError
+from swarmlet.registry.image_layout import LayerFile, archive_end, digest_of, header, padding, path_of
 
-_OCI: Final = "application/vnd.oci.image"
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _DAMAGED: Final = (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, KeyError, TypeError)
@@ -48,7 +51,7 @@ class Variant:
 
     def to_message(self) -> pb.ImageVariant:
         size_bytes = sum(layer.size_bytes for layer in self.layers)
-        return pb.ImageVariant(platform=self.platform, digest=_digest(self.config), size_bytes=size_bytes)
+        return pb.ImageVariant(platform=self.platform, digest=digest_of(self.config), size_bytes=size_bytes)
 
 
 class SavedImage:
@@ -95,9 +98,9 @@ class SavedImage:
             if (path := documents.pop(0)) not in self._paths:
                 continue
             document = json.load(self._open(path))
-            documents += [_path_of(each["digest"]) for each in document.get("manifests") or ()]
-            if "config" in document and (config := _path_of(document["config"]["digest"])) in self._paths:
-                yield config, [_path_of(each["digest"]) for each in document["layers"] or ()]
+            documents += [path_of(each["digest"]) for each in document.get("manifests") or ()]
+            if "config" in document and (config := path_of(document["config"]["digest"])) in self._paths:
+                yield config, [path_of(each["digest"]) for each in document["layers"] or ()]
 
     def _layer(self, diff_id: str, path: str) -> Layer:
         if posixpath.normpath(path) not in self._paths:
@@ -108,11 +111,26 @@ class SavedImage:
         saved = self._open(path)
         magic = saved.read(len(_ZSTD_MAGIC))
         if magic == _ZSTD_MAGIC:
-            raise CliError(f"image {self._name} has a layer in zstd, which cannot be pushed: use a registry")
+            plain = self._without_zstd(path)
+            return Layer(diff_id, plain.seek(0, 2), False, lambda: plain)
         is_gzip = magic.startswith(_GZIP_MAGIC)
         saved.seek(0)
         content = gzip.GzipFile(fileobj=saved) if is_gzip else saved
         return Layer(diff_id, content.seek(0, 2), is_gzip, partial(self._open, path))
+
+    def _without_zstd(self, path: str) -> IO[bytes]:
+        """Returns the layer in a temporary file: not all engines read zstd."""
+        plain = tempfile.TemporaryFile()  # noqa: SIM115 - it lives as long as its layer
+        try:
+            with subprocess.Popen(["zstd", "-dcqq"], stdin=subprocess.PIPE, stdout=plain) as zstd:
+                assert zstd.stdin is not None
+                with suppress(BrokenPipeError), zstd.stdin:
+                    shutil.copyfileobj(self._open(path), zstd.stdin)
+        except FileNotFoundError:
+            raise CliError(f"image {self._name} has a layer in zstd: install the program zstd here") from None
+        if zstd.returncode:
+            raise ValueError(f"zstd cannot unpack {path}, or {tempfile.gettempdir()} is full")
+        return plain
 
     def _open(self, path: str) -> IO[bytes]:
         if (file := self._tar.extractfile(posixpath.normpath(path))) is None:
@@ -138,64 +156,12 @@ def write_archive(name: str, variant: Variant, layers_present: int) -> Iterator[
     if any(layer.is_gzip for layer in layers):
         encode = partial(gzip.compress, compresslevel=1)
     for layer in layers:
-        yield encode(_header(_path_of(layer.diff_id), layer.size_bytes)), 0
+        yield encode(header(path_of(layer.diff_id), layer.size_bytes)), 0
         saved = layer.open()
         ratio = layer.size_bytes / max(1, saved.seek(0, 2))
         saved.seek(0)
         while chunk := saved.read(TRANSFER_CHUNK_BYTES):
             yield (chunk if layer.is_gzip else encode(chunk)), len(chunk) * ratio
-        yield encode(_padding(layer.size_bytes)), 0
-    # Last, so that no engine takes an archive that was cut off for an image.
-    files = _metadata(name, variant).items()
-    entries = b"".join(_header(path, len(data)) + data + _padding(len(data)) for path, data in files)
-    yield encode(entries + bytes(2 * tarfile.BLOCKSIZE)), 0
-
-
-def _metadata(name: str, variant: Variant) -> dict[str, bytes]:
-    layers = [
-        {"mediaType": f"{_OCI}.layer.v1.tar", "digest": layer.diff_id, "size": layer.size_bytes}
-        for layer in variant.layers
-    ]
-    config = _descriptor("config", variant.config)
-    manifest = _json(
-        {"schemaVersion": 2, "mediaType": f"{_OCI}.manifest.v1+json", "config": config, "layers": layers}
-    )
-    entry = {**_descriptor("manifest", manifest), "annotations": {"io.containerd.image.name": name}}
-    classic = {
-        "Config": _path_of(config["digest"]),
-        "RepoTags": [name],
-        "Layers": [_path_of(layer.diff_id) for layer in variant.layers],
-    }
-    return {
-        _path_of(config["digest"]): variant.config,
-        _path_of(entry["digest"]): manifest,
-        "oci-layout": _json({"imageLayoutVersion": "1.0.0"}),
-        "index.json": _json({"schemaVersion": 2, "manifests": [entry]}),
-        "manifest.json": _json([classic]),
-    }
-
-
-def _descriptor(kind: str, data: bytes) -> Mapping[str, Any]:
-    return {"mediaType": f"{_OCI}.{kind}.v1+json", "digest": _digest(data), "size": len(data)}
-
-
-def _json(value: object) -> bytes:
-    return json.dumps(value).encode()
-
-
-def _digest(data: bytes) -> str:
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
-
-
-def _path_of(digest: str) -> str:
-    return f"blobs/{digest.replace(':', '/')}"
-
-
-def _header(path: str, size_bytes: int) -> bytes:
-    entry = tarfile.TarInfo(path)
-    entry.size = size_bytes
-    return entry.tobuf()
-
-
-def _padding(size_bytes: int) -> bytes:
-    return bytes(-size_bytes % tarfile.BLOCKSIZE)
+        yield encode(padding(layer.size_bytes)), 0
+    files = [LayerFile(each.diff_id, each.size_bytes, path_of(each.diff_id)) for each in variant.layers]
+    yield encode(archive_end(name, variant.config, files)), 0

@@ -130,6 +130,9 @@ class ImageReplicator:
     async def _clean(self) -> None:
         view = self._store.view
         await self._store.batch(partial(self._forget, image) for image in _expired(view, self._now()))
+        await self._store.batch(
+            [partial(_forget_refusals, i.id) for i in view.pushed_images if i.refused_copies]
+        )
         settings = (view.cluster() or pb.Cluster()).spec.image_cleanup
         if settings.disabled:
             return
@@ -156,6 +159,16 @@ class ImageReplicator:
         except SwarmletError as error:
             # Mostly a container outside of services uses it.
             log.debug("cannot remove a pushed image", image=name, error=str(error))
+
+
+def _forget_refusals(image_id: str, tx: Transaction) -> None:
+    """Forgets the refused copies that their nodes no longer have."""
+    image = tx.get(pb.PushedImage, image_id) or pb.PushedImage()
+    holders = {node.id for node in tx.view.nodes.find("pushed_image", image.spec.name)}
+    if gone := image.refused_copies.keys() - holders:
+        with tx.edit(image) as changed:
+            for node_id in gone:
+                del changed.refused_copies[node_id]
 
 
 def _is_relevant(change: Change) -> bool:

@@ -792,6 +792,7 @@ class ImageCall(_message.Message):
     RECEIVE_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
     REJECT_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     export: _builtins.bool
     receive: _builtins.bool
@@ -801,6 +802,10 @@ class ImageCall(_message.Message):
     """Why the image will not come: the tasks that wait for it are rejected."""
     @_builtins.property
     def inspect(self) -> Global___ImageLayers: ...
+    @_builtins.property
+    def expected(self) -> _objects_pb2.ImageVariant:
+        """With receive, if the archive is another node's: what it must be."""
+
     def __init__(
         self,
         *,
@@ -810,10 +815,11 @@ class ImageCall(_message.Message):
         receive: _builtins.bool = ...,
         remove: _builtins.bool = ...,
         reject: _builtins.str = ...,
+        expected: _objects_pb2.ImageVariant | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "operation", b"operation", "receive", b"receive", "reject", b"reject", "remove", b"remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "export", b"export", "inspect", b"inspect", "operation", b"operation", "receive", b"receive", "reject", b"reject", "remove", b"remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["export", b"export", "inspect", b"inspect", "name", b"name", "operation", b"operation", "receive", b"receive", "reject", b"reject", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "export", b"export", "inspect", b"inspect", "name", b"name", "operation", b"operation", "receive", b"receive", "reject", b"reject", "remove", b"remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["inspect", "export", "receive", "remove", "reject"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
@@ -857,9 +863,12 @@ class ImageAnswer(_message.Message):
     FACTS_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     IS_DONE_FIELD_NUMBER: _builtins.int
+    MISMATCH_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """The next part of a tar archive."""
     is_done: _builtins.bool
+    mismatch: _builtins.str
+    """Why the archive is not the expected image. It was not loaded."""
     @_builtins.property
     def facts(self) -> Global___ImageFacts: ...
     def __init__(
@@ -868,10 +877,11 @@ class ImageAnswer(_message.Message):
         facts: Global___ImageFacts | None = ...,
         data: _builtins.bytes = ...,
         is_done: _builtins.bool = ...,
+        mismatch: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "facts", b"facts", "is_done", b"is_done"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "facts", b"facts", "is_done", b"is_done", "mismatch", b"mismatch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,3 +74,6 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
         )
     write_rows(rows, _HEADERS, template=template)
     warn(lost_images(listed), "Warning: ")
+    for image in (each.image for each in listed):
+        advice = f'Find out who has changed it, and run "docker rmi {image.spec.name}" there'
+        warn((f"{reason}. {advice}" for reason in sorted(image.refused_copies.values())), "Warning: ")

@@ -13,6 +13,8 @@ from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
 
+import structlog
+
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.api.features import PUSHED_IMAGES_LEVEL, require_feature
@@ -46,6 +48,10 @@ REPORT_TIMEOUT_SECONDS = 10.0
 """How long a transfer waits until the node's description has the image."""
 _ERRORS_SHOWN = 5
 _SOURCES_MAX = 3
+_REFUSALS_MAX = 8
+_REASON_LENGTH_MAX = 200
+
+log = structlog.get_logger(__name__)
 
 
 async def list_images(view: Tables) -> pb.ListImagesResponse:
@@ -112,11 +118,14 @@ class ImageTransfers:
         try:
             errors: dict[str, SwarmletError] = {}
             facts = await self._inspect_candidates(first, errors)
+            refused = (view.pushed_images.by_name(name) or pb.PushedImage()).refused_copies
+            facts = {node_id: each for node_id, each in facts.items() if node_id not in refused} or facts
             holders = {node_id for node_id, each in facts.items() if each.exists}
             if not holders:
                 present, targets = _choose_receivers(view, name, facts)
                 yield pb.PushImageResponse(layers_present=present)
-                holders = await self._distribute(name, _uploaded(requests), targets, errors)
+                receive = pb.ImageCall(name=name, receive=True)
+                holders = await self._distribute(receive, _uploaded(requests), targets, errors)
             await self._until_reported(name, holders)
             await self._store.update(partial(self._record, first.spec))
             while targets := _next_targets(view, first, holders, errors):
@@ -137,15 +146,18 @@ class ImageTransfers:
         platform = platform_of(view.nodes.get(target) or pb.Node())
         facts = await self._inspect(target, name, pb.ImageLayers())
         if not facts.exists:
-            variants = (view.pushed_images.by_name(name) or pb.PushedImage()).spec.variants
-            self._check_free_space(
-                target, facts, sum(v.size_bytes for v in variants if v.platform == platform)
-            )
+            image = view.pushed_images.by_name(name) or pb.PushedImage()
+            expected = next((each for each in image.spec.variants if each.platform == platform), None)
             error: SwarmletError = FailedPrecondition(f"no {platform} node that is up has it; {PUSH_AGAIN}")
+            if expected is None:
+                raise error
+            self._check_free_space(target, facts, expected.size_bytes)
+            receive = pb.ImageCall(name=name, receive=True, expected=expected)
             sources = [node.id for node in holders_of(view, name, platform) if node.id != target]
-            for source in sources[:_SOURCES_MAX]:
+            # Not left out: the refusal may be the lie.
+            for source in sorted(sources, key=image.refused_copies.__contains__)[:_SOURCES_MAX]:
                 try:
-                    await self._distribute(name, self._exported(source, name), [target], {})
+                    await self._distribute(receive, self._exported(source, name), [target], {}, source)
                     break
                 except SwarmletError as failure:
                     error = failure
@@ -198,10 +210,11 @@ class ImageTransfers:
 
     async def _distribute(
         self,
-        name: str,
+        call: pb.ImageCall,
         archive: AsyncGenerator[bytes, None],
         targets: Sequence[str],
         errors: dict[str, SwarmletError],
+        source: str = "",
     ) -> set[str]:
         """Sends one archive to all targets at once, and returns those that have loaded it: at least one."""
         queues: dict[str, asyncio.Queue[pb.ExecInput]] = {target: asyncio.Queue(1) for target in targets}
@@ -213,8 +226,10 @@ class ImageTransfers:
 
             queue = queues[target]
             try:
-                async for _ in self._call(target, pb.ImageCall(name=name, receive=True), inputs()):
-                    pass
+                async with aclosing(self._call(target, call, inputs())) as answers:
+                    async for answer in answers:
+                        if answer.mismatch and source:
+                            await self._refuse_copy(call.name, source, target, answer.mismatch)
             except SwarmletError as error:
                 errors[target] = error
             finally:
@@ -240,6 +255,22 @@ class ImageTransfers:
         if loaded := set(targets) - errors.keys():
             return loaded
         raise FailedPrecondition(_joined(errors))
+
+    async def _refuse_copy(self, name: str, source: str, target: str, mismatch: str) -> None:
+        """Records that the target has refused the source's copy, and raises that."""
+        view = self._store.view
+        reason = f"node {view.hostname(target)} refused the copy on node {view.hostname(source)}: {mismatch}"
+        reason = "".join(filter(str.isprintable, reason[:_REASON_LENGTH_MAX]))
+        log.error("a copy of a pushed image is not what was pushed", image=name, reason=reason)
+
+        def record(tx: Transaction) -> None:
+            image = tx.get(pb.PushedImage, id_from("image", name))
+            if image and source not in image.refused_copies and len(image.refused_copies) < _REFUSALS_MAX:
+                with tx.edit(image) as changed:
+                    changed.refused_copies[source] = reason
+
+        await self._store.update(record)
+        raise FailedPrecondition(reason)
 
     async def _exported(self, source: str, name: str) -> AsyncGenerator[bytes, None]:
         async with aclosing(self._call(source, pb.ImageCall(name=name, export=True))) as answers:

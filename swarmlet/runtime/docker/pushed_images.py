@@ -23,6 +23,7 @@ from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.cleanup import ImageCleanup
 from swarmlet.runtime.docker.disk import EngineDisk
+from swarmlet.runtime.docker.image_check import ImageMismatch, checked_archive
 from swarmlet.runtime.docker.image_store import uses_containerd
 
 WAIT_TIMEOUT_SECONDS = 1800.0
@@ -107,7 +108,11 @@ class PushedImages:
             case "receive":
                 # The first answer opens the stream on which the archive comes.
                 yield pb.ImageAnswer()
-                await self._load(call.name, inputs)
+                try:
+                    await self._receive(call, inputs)
+                except ImageMismatch as error:
+                    yield pb.ImageAnswer(mismatch=error.message)
+                    raise
             case "remove":
                 await self._engine.call_long(APIClient.remove_image, call.name)
                 await self._refresh()
@@ -159,10 +164,30 @@ class PushedImages:
         shared = (takewhile(bool, map(str.__eq__, diff_ids, each)) for each in layers.values())
         return max(map(sum, shared), default=0)
 
-    async def _load(self, name: str, inputs: AsyncIterator[pb.ExecInput]) -> None:
+    async def _receive(self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]) -> None:
+        mismatches: list[ImageMismatch] = []
+
+        async def checked() -> AsyncIterator[bytes]:
+            # After a failure the archive ends without a manifest, and the engine refuses it.
+            try:
+                with suppress(EOFError):
+                    async for chunk in checked_archive(call.name, call.expected, _chunks(inputs)):
+                        yield chunk
+            except ImageMismatch as error:
+                mismatches.append(error)
+
+        try:
+            await self._load(call.name, checked() if call.HasField("expected") else _chunks(inputs))
+        except SwarmletError:
+            if not mismatches:
+                raise
+        if mismatches:
+            raise mismatches[0]
+
+    async def _load(self, name: str, archive: AsyncIterator[bytes]) -> None:
         self._loading[name] += 1
         try:
-            output = await self._engine.load(_chunks(inputs))
+            output = await self._engine.load(archive)
             # containerd's store reports success, and lists the image, even if a layer is missing.
             if failure := next((line for line in output if line.startswith("Error")), ""):
                 with suppress(EngineRefused):

@@ -4,6 +4,8 @@ import gzip
 import hashlib
 import io
 import json
+import shutil
+import subprocess
 import tarfile
 
 import pytest
@@ -130,4 +132,15 @@ def test_an_archive_that_lacks_a_layer_is_refused():
 )
 def test_an_archive_that_cannot_be_read_is_refused(files, reason):
     with pytest.raises(CliError, match=reason):
+        variant_of(files)
+
+
+@pytest.mark.skipif(not shutil.which("zstd"), reason="needs zstd")
+def test_layers_in_zstd_are_sent_as_all_others(monkeypatch):
+    files = containerd(BASE, APPLICATION, compress=lambda data: subprocess.check_output(["zstd"], input=data))
+
+    assert written(files, 0) == written(classic(BASE, APPLICATION), 0)
+
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(CliError, match="install the program zstd"):
         variant_of(files)

@@ -43,6 +43,7 @@ class Swarm:
         self.now = NOW
         self.transfers = ImageTransfers(self.store, self, lambda: self.now)
         self.received, self.broken, self.full = [], set(), set()
+        self.changed = set()
 
     async def call(self, node_id, request, inputs=None, *, seconds):
         call, images = request.image, self.view.nodes.get(node_id).description.pushed_images
@@ -61,6 +62,9 @@ class Swarm:
             data = b""
             while not (message := await anext(inputs)).stdin_closed:
                 data += message.stdin
+            if data.decode().removeprefix("from ") in self.changed and call.expected.digest:
+                yield pb.AgentAnswer(image=pb.ImageAnswer(mismatch="its layer is changed"))
+                raise FailedPrecondition("its layer is changed")
             self.received.append((node_id, data))
             await self.edit(node_id, lambda node: node.description.pushed_images.append(call.name))
         elif operation == "remove":
@@ -222,3 +226,31 @@ async def test_a_full_disk_loses_only_copies_that_three_other_nodes_have(swarm):
 async def test_a_service_cannot_follow_a_pushed_image(swarm):
     with pytest.raises(InvalidArgument, match="is in no registry"):
         await created(swarm.desk, a_spec(image=a_push(1).spec.name, follow_image_ns=60 * 10**9))
+
+
+async def test_a_refused_copy_is_fetched_elsewhere_and_reported_until_it_is_removed(swarm):
+    await swarm.push(1)
+    name = a_push(1).spec.name
+    swarm.changed.add("a")
+
+    await swarm.transfers.copy(name, "d")
+
+    assert swarm.received[-1] == ("d", b"from b")
+    assert swarm.view.pushed_images.by_name(name).refused_copies == {
+        "a": "node d refused the copy on node a: its layer is changed"
+    }
+    await swarm.edit("a", lambda node: node.description.pushed_images.remove(name))
+    await swarm.until(lambda: not swarm.view.pushed_images.by_name(name).refused_copies)
+
+
+async def test_a_node_with_a_changed_copy_cannot_keep_a_push_from_uploading(swarm):
+    await swarm.push(1)
+    for node_id in "bc":
+        await swarm.edit(node_id, lambda node: node.description.ClearField("pushed_images"))
+    swarm.changed.add("a")
+    with pytest.raises(FailedPrecondition, match="refused the copy on node a"):
+        await swarm.push(1)
+
+    await swarm.push(1)
+
+    assert ("b", b"upload") in swarm.received

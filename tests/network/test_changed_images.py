@@ -1,0 +1,86 @@
+"""A worker hands out a pushed image that is not the one that was pushed. No task runs from it."""
+
+import pytest
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.lab import hosts, rootfs
+from swarmlet.lab.hostinit import Plan
+from tests.e2e.conftest import running_lab
+from tests.engine.engine import EngineMissing, root_file_system
+from tests.network.test_debians import ROOTS, is_there
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
+
+RECEIVER, CHANGED, HONEST = "manager1", "worker1", "worker2"
+CHANGING_DAEMON = """
+import pathlib, runpy, sys
+from swarmlet.runtime.docker.api.engine import Engine
+part, save = pathlib.Path(sys.argv.pop(1)), Engine.save
+
+async def save_changed(engine, image):
+    archive = b"".join([chunk async for chunk in save(engine, image)])
+    archive = archive.replace(part.read_bytes() + b"=good", part.read_bytes() + b"=evil")
+    for start in range(0, len(archive), 1 << 16):
+        yield archive[start : start + (1 << 16)]
+
+Engine.save = save_changed
+runpy.run_module("swarmlet", run_name="__main__")
+"""
+BUILD = """
+docker import $1 base
+docker run --name $0 --network none base sh -c 'echo layer=$(echo good) $0 >/version' $0
+docker commit -c 'ENV configuration=good' $0 $0
+"""
+
+
+@pytest.fixture(scope="module", params=["classic", "containerd"])
+def lab(request):
+    flags = ["--managers=1", "--workers=2", "--hosts"]
+    try:
+        hosts.require()
+        root_file_system()
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    if request.param == "containerd":
+        if not is_there(ROOTS / "sid"):
+            pytest.skip("`tools/debian_root.sh sid` makes the root of hosts with containerd's image store")
+        rootfs.prepare(ROOTS / "sid")
+        flags.append(f"--root={ROOTS / 'sid'}")
+    with running_lab(*flags, runtime="auto") as commands:
+        commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "3s")
+        (commands.directory.parent / "base.tar").write_bytes(root_file_system())
+        plan = Plan.load(commands.directory / CHANGED)
+        plan.services[-1].command[1:3] = ["-c", CHANGING_DAEMON, str(commands.directory.parent / "part")]
+        plan.save(commands.directory / CHANGED)
+        commands.kill_daemon(CHANGED)
+        commands.lab("start", CHANGED)
+        yield commands
+
+
+def on(lab, node, script, *words):
+    return lab.lab("exec", node, "--", "sh", "-ec", script, *words).strip()
+
+
+@pytest.mark.parametrize("part", ["layer", "configuration"])
+def test_a_changed_copy_is_refused_and_reported_and_an_honest_one_is_used(lab, part):
+    (lab.directory.parent / "part").write_text(part)
+    python = Plan.load(lab.directory / HONEST).services[-1].command[0]
+    on(lab, HONEST, BUILD, part, str(lab.directory.parent / "base.tar"))
+    name = on(lab, HONEST, f"{python} -m swarmlet -H {lab.host} image push -q {part}")
+    lab.lab("kill", HONEST)
+    lab.until(lambda: "Down" in lab.swarmlet("node", "ls"), "only the changed copy is left")
+    on(lab, RECEIVER, f"docker rmi {name}")
+
+    script = "echo $(cat /version) $configuration; exec sleep 3600"
+    lab.create(part, "--detach", f"--constraint=node.hostname=={RECEIVER}", name, "sh", "-c", script)
+
+    refusal = f"node {RECEIVER} refused the copy on node {CHANGED}: its {part}"
+    lab.until(lambda: refusal in lab.swarmlet("service", "ps", "--no-trunc", part), "the task's error")
+    assert on(lab, RECEIVER, f"docker images -q {name}; docker ps -aq --filter name={part}") == ""
+    assert refusal in lab.swarmlet("image", "ls", errors=True)
+
+    lab.lab("start", HONEST)
+
+    lab.until(lambda: lab.tasks(part), "its task", timeout=180)
+    logs = lab.until(lambda: lab.swarmlet("service", "logs", "--raw", part), "its output")
+    assert logs.strip() == f"layer=good {part} good"
