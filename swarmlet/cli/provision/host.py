@@ -162,6 +162,9 @@ class Host:
             self.say("installing the Docker Engine")
             with self.step("install the Docker Engine"):
                 self._install_package("docker.io")
+                # Debian 13 only recommends it.
+                if "no_client" in self._run("check"):
+                    self._install_package("docker-cli")
         # Overlay networks need it, and an engine brings only iptables.
         if not self._facts.get("nftables") and self._facts.get("apt"):
             self.say("installing nftables")

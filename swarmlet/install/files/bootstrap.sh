@@ -64,6 +64,7 @@ check() {
   report python "$(python pass)"
   report venv "$(python 'import ensurepip, venv')"
   if has dockerd || [ -S /run/docker.sock ] || ! needs_engine; then report engine yes; fi
+  if has dockerd && ! has docker; then report no_client yes; fi
   if has nft || ! needs_engine; then report nftables yes; fi
   if has apt-get; then report apt yes; fi
   if [ -z "$(python pass)" ] && has_old_python; then report old_python yes; fi
