@@ -8,6 +8,8 @@ __version__: str
 # this list and always allowed; the one TLS 1.2 suite on it needs an RSA key, and ours
 # are ECDSA: so 1.3 is all that is left. Read when grpc is imported, hence here.
 os.environ.setdefault("GRPC_SSL_CIPHER_SUITES", "ECDHE-RSA-AES256-GCM-SHA384")
+# It would print a line of its own, which names no node, for every refused handshake.
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
 def _version_on_demand(name: str) -> str:

@@ -75,6 +75,7 @@ class Agent:
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
         probe_nodes: Probe | None = None,
         is_reboot_required: Callable[[], bool] = lambda: False,
+        certificate_expiry: Callable[[], datetime] | None = None,
     ) -> None:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
@@ -97,6 +98,7 @@ class Agent:
         self._now = now
         self._on_session = on_session
         self._tls_info = tls_info
+        self._certificate_expiry = certificate_expiry
         self._guests = standalone_containers
         self._describe_network = describe_network
         self._is_reboot_required = is_reboot_required
@@ -254,7 +256,7 @@ class Agent:
             except NotLeader as error:
                 redirected = bool(error.leader_address) and not was_redirected
             except SwarmletError as error:
-                log.info("no session with the leader", error=str(error))
+                log.info("no session with the leader", error=str(error), may_repeat=True)
             except (Exception, asyncio.CancelledError) as error:
                 if isinstance(error, asyncio.CancelledError):
                     raise_if_cancelled()
@@ -452,6 +454,8 @@ class Agent:
         tls_info = self._tls_info()
         if tls_info != pb.TLSInfo():
             description.tls_info.CopyFrom(tls_info)
+        if self._certificate_expiry is not None:
+            description.certificate_expires_at.FromDatetime(self._certificate_expiry())
         if self._guests is not None:
             del description.guests[:]
             description.guests.extend(await self._guests())

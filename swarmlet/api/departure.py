@@ -7,11 +7,15 @@ from swarmlet.api import pb
 RESTART_GRACE_TIMEOUT_SECONDS = 3600
 HEARTBEAT_FAILURE = "heartbeat failure"
 NOT_RESTARTED = "its daemon was stopped and has not come back"
+CERTIFICATE_EXPIRED = (
+    'its certificate has expired, so the managers refuse it: run "swarmlet swarm leave --force" on it, and '
+    'then "swarmlet node add USER@HOST"'
+)
 
 
 def is_silent(node: pb.Node) -> bool:
     """Whether a node is Down for lack of heartbeats, and not for a reason that its daemon has reported."""
-    return node.status.message in ("", HEARTBEAT_FAILURE, NOT_RESTARTED)
+    return node.status.message in ("", HEARTBEAT_FAILURE, NOT_RESTARTED, CERTIFICATE_EXPIRED)
 
 
 def is_shutting_down(node: pb.Node) -> bool:

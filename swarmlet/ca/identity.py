@@ -38,8 +38,9 @@ from swarmlet.util.files import replace_file
 # crash can never leave the key of one certificate beside another certificate.
 FILE_NAME = "identity.pem"
 
-_RENEW_EARLIEST = 0.5
-_RENEW_LATEST = 0.8
+# Early, because a node can be off only for the rest: 72 of 90 days.
+_RENEW_EARLIEST = 0.1
+_RENEW_LATEST = 0.2
 _KEY_END = b"-----END PRIVATE KEY-----\n"
 _SEALED_KEY_BEGIN = b"-----BEGIN SEALED PRIVATE KEY-----\n"
 _SEALED_KEY_END = b"-----END SEALED PRIVATE KEY-----\n"
@@ -114,7 +115,7 @@ class Identity:
         )
 
     def renew_at(self, rng: random.Random) -> datetime:
-        """Returns when to renew the certificate: after a random 50-80 % of its lifetime.
+        """Returns when to renew the certificate: after a random 10-20 % of its lifetime.
 
         The lifetime counts from the signing, not from the earlier start date in the certificate; otherwise a
         short-lived one would be due at once.

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import logging
+import math
 import sys
+import time
 from contextlib import suppress
 
 import structlog
 from structlog.tracebacks import ExceptionDictTransformer
+from structlog.typing import EventDict
 
 from swarmlet.api.errors import InvalidArgument
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+REPEAT_SECONDS = 60.0
+_LINES_MAX = 256
 
 
 class _LossyLogger(structlog.PrintLogger):
@@ -22,6 +27,27 @@ class _LossyLogger(structlog.PrintLogger):
             super().msg(message)
 
     debug = info = warning = error = critical = msg
+
+
+class RepeatFilter:
+    """Lets equal lines that are logged with `may_repeat=True` pass once a minute, and counts the others."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, tuple[float, int]] = {}
+        """By line: when it last passed, and how often it was dropped since."""
+
+    def __call__(self, _logger: object, _level: str, line: EventDict) -> EventDict:
+        if not line.pop("may_repeat", False):
+            return line
+        key, now = repr(line), time.monotonic()
+        passed_at, dropped = self._seen.pop(key, (-math.inf, 0))
+        if now - passed_at < REPEAT_SECONDS:
+            self._seen[key] = passed_at, dropped + 1
+            raise structlog.DropEvent
+        self._seen[key] = now, 0
+        if len(self._seen) > _LINES_MAX:
+            del self._seen[next(iter(self._seen))]
+        return {**line, "repeated": dropped} if dropped else line
 
 
 def configure_logging(level: str, log_format: str) -> None:
@@ -44,6 +70,7 @@ def configure_logging(level: str, log_format: str) -> None:
     logger = _LossyLogger(sys.stderr)
     structlog.configure(
         processors=[
+            RepeatFilter(),
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             *renderers[log_format],

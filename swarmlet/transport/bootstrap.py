@@ -47,7 +47,13 @@ from swarmlet.ca import tokens
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.transport.addresses import DEFAULT_PORT, join_address, plain_host, split_address
-from swarmlet.transport.tls import Acceptor, anonymous_context, first_connected, rotating_server_context
+from swarmlet.transport.tls import (
+    Acceptor,
+    anonymous_context,
+    caller_host,
+    first_connected,
+    rotating_server_context,
+)
 from swarmlet.util.task_set import TaskSet
 
 if TYPE_CHECKING:
@@ -213,7 +219,9 @@ class _AlpnRouter(asyncio.Protocol):
         try:
             protocol = admit(transport)
         except SwarmletError as error:
-            log.warning("connection refused", peer=transport.get_extra_info("peername"), reason=error.message)
+            log.warning(
+                "connection refused", peer=caller_host(transport), reason=error.message, may_repeat=True
+            )
             # Not closed: that would wait for the other side to agree.
             transport.abort()
             return

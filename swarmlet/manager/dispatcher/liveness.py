@@ -12,13 +12,18 @@ import functools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from datetime import datetime
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.departure import HEARTBEAT_FAILURE, NOT_RESTARTED, restart_grace_seconds
+from swarmlet.api.departure import (
+    CERTIFICATE_EXPIRED,
+    HEARTBEAT_FAILURE,
+    NOT_RESTARTED,
+    restart_grace_seconds,
+)
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.store.store import Store, Transaction
 
@@ -33,6 +38,7 @@ READING_SECONDS = 0.001
 RETRY_SECONDS = 0.5
 REASON_LENGTH_MAX = 1_000
 """Of the reason that a node gives for not being ready."""
+CERTIFICATES_SECONDS = 30.0
 _IDLE_SECONDS = 3600.0
 POLL_SECONDS = 0.05
 
@@ -150,6 +156,16 @@ class Liveness:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._clock.run())
             group.create_task(self._watch_deadlines())
+            group.create_task(self._watch_certificates())
+
+    async def _watch_certificates(self) -> None:
+        """Says why a Down node cannot return. Its handshakes fail, so they do not tell who calls."""
+        while True:
+            await asyncio.sleep(CERTIFICATES_SECONDS)
+            now = self._now()
+            expired = [node.id for node in self._store.view.nodes if _is_newly_expired(node, now)]
+            with suppress(SwarmletError):
+                await self._store.batch(functools.partial(_set_expired, each, now) for each in expired)
 
     async def _watch_deadlines(self) -> None:
         loop = asyncio.get_running_loop()
@@ -255,6 +271,17 @@ def _as_ready(node: pb.Node, hello: pb.Hello, caller: pb.NodeCaller) -> pb.Node:
     if hello.HasField("description"):
         changed.description.CopyFrom(hello.description)
     return changed
+
+
+def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
+    is_down = node.status.state == pb.NODE_STATE_DOWN and node.status.message != CERTIFICATE_EXPIRED
+    expiry = node.description.certificate_expires_at
+    return is_down and expiry.seconds > 0 and expiry.ToDatetime(UTC) < now
+
+
+def _set_expired(node_id: str, now: datetime, transaction: Transaction) -> None:
+    if _is_newly_expired(transaction.get(pb.Node, node_id) or pb.Node(), now):
+        _set_down(node_id, CERTIFICATE_EXPIRED, transaction)
 
 
 def _set_down(node_id: str, reason: str, transaction: Transaction) -> None:

@@ -61,7 +61,7 @@ CERTIFICATE_EXPIRY = _gauge(
 CERTIFICATE_LIFETIME = _gauge(
     "certificate_lifetime_seconds",
     Scope.NODE,
-    "The certificate's lifetime; it is renewed after 50 to 80 % of it.",
+    "The certificate's lifetime; it is renewed after 10 to 20 % of it.",
 )
 DISK_FREE = _gauge("state_disk_free_bytes", Scope.NODE, "Free space on the disk of the state directory.")
 DISK_SIZE = _gauge("state_disk_size_bytes", Scope.NODE, "Size of that disk.")

@@ -99,13 +99,17 @@ class CertificateRenewer:
             except SwarmletError as error:
                 failures += 1
                 log.warning(
-                    "certificate not renewed", error=str(error), not_after=str(self.identity.not_after)
+                    "certificate not renewed",
+                    error=str(error),
+                    not_after=str(self.identity.not_after),
+                    may_repeat=True,
                 )
                 # Only after several attempts: a manager that is about to lead renews its own certificate.
                 if self.is_expired and self._retry_seconds(failures) == RETRY_SECONDS_MAX:
                     log.error(
                         "the managers refuse this node's expired certificate",
                         remedy=certificate_remedy(self.identity, self.now()),
+                        may_repeat=True,
                     )
 
     async def renew(self) -> None:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
+import structlog
 
 from swarmlet.cli.commands.daemon import _LEVELS
+from swarmlet.node import logs
 
 FAILING = """
 import sys
@@ -45,3 +49,15 @@ def test_every_level_that_the_flag_offers_is_known() -> None:
     )
 
     subprocess.run([sys.executable, "-c", script, *_LEVELS], check=True)
+
+
+def test_a_line_that_may_repeat_is_logged_once_a_minute_with_its_count(monkeypatch) -> None:
+    repeats, passed = logs.RepeatFilter(), []
+
+    for second in range(130):
+        monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda second=second: second))
+        with suppress(structlog.DropEvent):
+            passed.append(repeats(None, "info", {"event": "no session", "may_repeat": True}))
+        assert repeats(None, "info", {"event": "other"})
+
+    assert [line.get("repeated") for line in passed] == [None, 59, 59]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from datetime import timedelta
 
 import pytest
 
@@ -306,3 +307,17 @@ async def test_every_leader_waits_for_a_node_that_has_announced_its_restart() ->
         agent.stop_heartbeats()
         await stored(store, lambda: _state(store, restarting.id) == pb.NODE_STATE_DOWN)
         await agent.close()
+
+
+def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None:
+    nodes = [a_node(state=pb.NODE_STATE_DOWN) for _ in range(3)]
+    for node, days in zip(nodes, (-1, 1), strict=False):
+        node.description.certificate_expires_at.FromDatetime(NOW + timedelta(days=days))
+
+    async def messages() -> list[str]:
+        store = make_store(*nodes)
+        async with leading(store):
+            await asyncio.sleep(31)
+        return [store.view.nodes.get(node.id).status.message[:27] for node in nodes]
+
+    assert run_virtually(messages) == ["its certificate has expired", "", ""]
