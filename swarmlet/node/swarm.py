@@ -165,9 +165,8 @@ class SwarmNode:
 
     async def reaches_itself(self) -> bool:
         """Whether this manager, and no other, answers at the address that it advertises."""
-        return await answers_at(
-            self._dial, self.identity.node_id, self.membership.advertise_addr, REACH_SECONDS
-        )
+        address = self.membership.advertise_addr
+        return await answers_at(self._dial, self.identity.node_id, address, REACH_SECONDS)
 
     def _from_here(self, address: str) -> str:
         own = "" if self._copy.reason else self.membership.advertise_addr
@@ -510,15 +509,13 @@ class SwarmNode:
     # ---- the managers' addresses
 
     def _managers_by_own_log(self) -> Sequence[str]:
-        if self.manager is None:
-            return self._copy.managers
-        return (self.manager.address, *self.manager.raft.peer_addresses())
+        manager = self.manager
+        return (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
 
     def _managers_changed(self, managers: Sequence[pb.ManagerAddress]) -> None:
         addresses = tuple(m.address for m in managers)
-        if addresses == tuple(self.membership.managers):
-            return
-        self.remember(replace(self.membership, managers=addresses))
+        if addresses != tuple(self.membership.managers):
+            self.remember(replace(self.membership, managers=addresses))
 
     def remember(self, membership: Membership) -> None:
         """Replaces the membership, and saves it soon."""

@@ -1,5 +1,7 @@
 """A worker hands out a pushed image that is not the one that was pushed. No task runs from it."""
 
+from pathlib import Path
+
 import pytest
 
 from swarmlet.api.errors import SwarmletError
@@ -50,7 +52,9 @@ def lab(request):
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "3s")
         (commands.directory.parent / "base.tar").write_bytes(root_file_system())
         plan = Plan.load(commands.directory / CHANGED)
-        plan.services[-1].command[1:3] = ["-c", CHANGING_DAEMON, str(commands.directory.parent / "part")]
+        words = plan.services[-1].command
+        python, part = Path(words[0]).with_name("python"), commands.directory.parent / "part"
+        words[: words.index("daemon")] = [str(python), "-c", CHANGING_DAEMON, str(part)]
         plan.save(commands.directory / CHANGED)
         commands.kill_daemon(CHANGED)
         commands.lab("start", CHANGED)
@@ -64,7 +68,7 @@ def on(lab, node, script, *words):
 @pytest.mark.parametrize("part", ["layer", "configuration"])
 def test_a_changed_copy_is_refused_and_reported_and_an_honest_one_is_used(lab, part):
     (lab.directory.parent / "part").write_text(part)
-    python = Plan.load(lab.directory / HONEST).services[-1].command[0]
+    python = Path(Plan.load(lab.directory / HONEST).services[-1].command[0]).with_name("python")
     on(lab, HONEST, BUILD, part, str(lab.directory.parent / "base.tar"))
     name = on(lab, HONEST, f"{python} -m swarmlet -H {lab.host} image push -q {part}")
     lab.lab("kill", HONEST)

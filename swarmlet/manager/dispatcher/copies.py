@@ -116,7 +116,7 @@ class Copies:
 
     def _wait_of(self, node_id: str, caller: pb.NodeCaller) -> _Wait:
         waits, time = self._waits.setdefault(node_id, {}), self.liveness.time()
-        wait = waits[caller.boot_id] = waits.pop(caller.boot_id, None) or _Wait(time, time, time)
+        wait = waits[caller.boot_id] = waits.pop(caller.boot_id, _Wait(time, time, time))
         wait.called_at = time
         if len(waits) > 4 * COPIES_MAX:
             del waits[next(iter(waits))]
