@@ -204,6 +204,7 @@ EXTRAS = Record(
                 "cron": Text(api="Cron"),
                 "timezone": Text(api="TimeZone"),
                 "command": Text(api="Command"),
+                "database": Text(api="Database"),
                 "restore_command": Text(api="RestoreCommand"),
                 "stop": Flag(api="Stop"),
                 "timeout": Duration(api="Timeout"),

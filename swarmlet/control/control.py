@@ -24,7 +24,7 @@ from swarmlet.control.leader_only import LeaderAgents, not_leader, while_leading
 from swarmlet.control.logs import LogSource, read_logs
 from swarmlet.control.resources import volume_calls, volume_moves
 from swarmlet.control.resources.access import AccessTokens
-from swarmlet.control.resources.backups import Backups, list_snapshots
+from swarmlet.control.resources.backups import Backups, export_dump, list_snapshots
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.images import Images
 from swarmlet.control.resources.networks import Networks
@@ -162,6 +162,9 @@ class Control(
         self, request: pb.ListSnapshotsRequest
     ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
         return self._collected(list_snapshots(self.store.view, self.restic, request))
+
+    def export_dump(self, request: pb.ExportDumpRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        return self._collected(export_dump(self.store.view, self.restic, request))
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
         return self._collected(service_stats(self.store.view, self.agents, request))

@@ -215,6 +215,7 @@ class ControlInterface:
 
     start_backup = _write(pb.StartBackupRequest, pb.StartBackupResponse)
     list_snapshots = _collect(pb.ListSnapshotsRequest, pb.ListSnapshotsResponse, what="snapshots")
+    export_dump = _command(pb.ExportDumpRequest, pb.VolumeAnswer, what="dump")
 
     watch = _follow(pb.WatchRequest, pb.WatchResponse)
     events = _follow(pb.EventsRequest, pb.EventsResponse)

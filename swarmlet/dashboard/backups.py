@@ -1,4 +1,4 @@
-"""Problems of backups: jobs whose last run has failed, or that are overdue. Pure."""
+"""Problems of backups: jobs that have failed or are overdue, and data without a backup. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,18 @@ from copy import deepcopy
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import CHECK, CLUSTER_JOBS, PRUNE, BackupJob, backup_jobs, service_job
+from swarmlet.api.backups.coverage import ADVICE, data_volumes, saved_volumes
+from swarmlet.api.backups.jobs import (
+    CHECK,
+    CLUSTER_JOBS,
+    PRUNE,
+    STATE,
+    BackupJob,
+    backup_jobs,
+    rehearsal_job,
+    service_job,
+)
+from swarmlet.api.volumes import describe_volumes
 from swarmlet.dashboard.problems import CRITICAL, START_SECONDS, WARNING, Health, Problem
 from swarmlet.dashboard.rows import Row
 
@@ -15,6 +26,8 @@ from swarmlet.dashboard.rows import Row
 class BackupProblems:
     def __init__(self) -> None:
         self._jobs: dict[str, BackupJob] = {}
+        self._volumes: dict[str, tuple[str, set[str], set[str]]] = {}
+        """By service id: its name, the volumes that need a backup, and those that it saves."""
         self._is_paused = False
 
     def apply(self, event: pb.WatchEvent) -> None:
@@ -25,9 +38,14 @@ class BackupProblems:
             self._jobs.update((job.key, deepcopy(job)) for job in backup_jobs(event.object.cluster, ()))
         elif event.object.HasField("service"):
             service = event.object.service
-            self._jobs.pop(service.id, None)
-            if event.kind != pb.CHANGE_KIND_DELETE and service.spec.HasField("backup"):
-                self._jobs[service.id] = deepcopy(service_job(service))
+            exists = event.kind != pb.CHANGE_KIND_DELETE
+            for job in (service_job(service), rehearsal_job(service)):
+                self._jobs.pop(job.key, None)
+                if exists and service.spec.HasField("backup") and not job.status.is_skipped:
+                    self._jobs[job.key] = deepcopy(job)
+            self._volumes.pop(service.id, None)
+            if exists and service.spec.task_template.container_spec.mounts:
+                self._volumes[service.id] = service.spec.name, data_volumes(service), saved_volumes(service)
 
     def problems(self, now: float) -> Iterator[Problem]:
         """Yields failed and overdue backups; none while schedules are paused, which is its own problem."""
@@ -35,6 +53,16 @@ class BackupProblems:
             is_overdue = job.is_overdue(datetime.fromtimestamp(now, UTC))
             if job.status.error or is_overdue:
                 yield _problem(job, is_overdue=is_overdue)
+        # Only in a swarm with a repository: others may be backed up in another way.
+        if STATE in self._jobs:
+            saved = {name for _, _, names in self._volumes.values() for name in names}
+            for service_id, (name, needed, _) in self._volumes.items():
+                if unsaved := needed - saved:
+                    title, reason = (
+                        f"{name} has data without a backup",
+                        f"Nothing saves its {describe_volumes(unsaved)}.",
+                    )
+                    yield Problem(WARNING, "backup", f"{service_id}/none", title, reason, advice=f"{ADVICE}.")
 
 
 def is_stopped_for_backup(service: Row, health: Health, now: float) -> bool:
@@ -50,7 +78,9 @@ def _problem(job: BackupJob, *, is_overdue: bool) -> Problem:
     last = (
         f"{status.last_success.ToDatetime():%Y-%m-%d %H:%M} UTC" if status.last_success.seconds else "never"
     )
-    command = "check" if job.key == CHECK else f"now {job.service}".strip()
+    command = (
+        "check" if job.key == CHECK else f"{'verify' if job.is_rehearsal else 'now'} {job.service}".strip()
+    )
     return Problem(
         WARNING if job.key == PRUNE else CRITICAL,
         "backup",

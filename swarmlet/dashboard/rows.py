@@ -11,6 +11,7 @@ from typing import Any, Final
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.backups.coverage import data_volumes
 from swarmlet.api.copies import describe_copies
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
@@ -124,6 +125,7 @@ def service_row(service: pb.Service) -> Row:
         "follows": followed_tag(spec),
         "canaryWaits": bool(spec.canary.wait_ns),
         "autoscale": service.autoscale_status.message,
+        "needsBackup": sorted(data_volumes(service)),
         "backup": _backup(service) if spec.HasField("backup") else None,
     }
 
@@ -134,6 +136,9 @@ def _backup(service: pb.Service) -> Row:
         "at": seconds(status.last_success),
         "volumes": list(status.volumes),
         "hasFailed": bool(status.error),
+        "restoredAt": seconds(service.rehearsal_status.last_success),
+        "hasFailedRehearsal": bool(service.rehearsal_status.error)
+        and not service.rehearsal_status.is_skipped,
         "stops": service.spec.backup.stop,
         "stoppedUntil": seconds(status.stopped_until),
     }

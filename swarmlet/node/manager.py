@@ -60,8 +60,7 @@ from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.manager.supervisor import Job, supervise
 from swarmlet.manager.volume_marks import reconcile_marks
 from swarmlet.manager.volume_mover import run_moves
-from swarmlet.node.backup import file_format
-from swarmlet.node.backup.state import current_state
+from swarmlet.node.backup.state import sealed_state
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.copies import check_original
 from swarmlet.node.leader_contact import record_outages
@@ -446,9 +445,7 @@ class Manager:
             await cancel(leading)
 
     async def _sealed_state(self, passphrase: str) -> bytes:
-        """The file of `system backup`."""
-        header, state = await current_state(self.store, self.raft, self._now())
-        return await asyncio.to_thread(file_format.encode, header, state, passphrase, is_memory_scarce=True)
+        return await sealed_state(self.store, self.raft, self._now(), passphrase)
 
     async def _lead(self) -> None:
         store, now = self.store, self._now
@@ -466,7 +463,9 @@ class Manager:
             "notifications": lambda: run_notifier(self._control, now, self._outages),
             "follow-image": lambda: ImageFollower(store, self._control, self._check_tag, now).run(),
             "certificates": lambda: keep_certificates(store, self._authority, now),
-            "backups": BackupRunner(store, self._control.restic, self._sealed_state, now).run,
+            "backups": BackupRunner(
+                store, self._control.restic, self._control.restores, self._sealed_state, now
+            ).run,
             "one-off-tasks": self._control.runs.remove_abandoned,
         }
         try:

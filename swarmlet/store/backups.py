@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from swarmlet.api import pb
 from swarmlet.api.backups.credentials import Credentials, parse_credentials
-from swarmlet.api.backups.jobs import CLUSTER_JOBS, BackupJob, cluster_job, service_job
+from swarmlet.api.backups.jobs import CLUSTER_JOBS, BackupJob, cluster_job, job_with_key, service_id_of
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -43,8 +43,8 @@ def job_of(view: Tables, key: str) -> BackupJob | None:
         return None
     if key in CLUSTER_JOBS:
         return cluster_job(cluster, key)
-    service = view.services.get(key)
-    return service_job(service) if service is not None and service.spec.HasField("backup") else None
+    service = view.services.get(service_id_of(key))
+    return job_with_key(service, key) if service is not None and service.spec.HasField("backup") else None
 
 
 @contextmanager
@@ -55,9 +55,9 @@ def editing_status(tx: Transaction, key: str) -> Iterator[pb.BackupStatus]:
         assert cluster is not None
         with tx.edit(cluster) as changed_cluster:
             yield getattr(changed_cluster.backups, key)
-    elif (service := tx.get(pb.Service, key)) is not None:
+    elif (service := tx.get(pb.Service, service_id_of(key))) is not None:
         with tx.edit(service) as changed:
-            yield changed.backup_status
+            yield job_with_key(changed, key).status
     else:
         yield pb.BackupStatus()
 

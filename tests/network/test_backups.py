@@ -1,6 +1,7 @@
 """Backups by the real restic, to Garage and to OpenSSH, on hosts with engines."""
 
 import json
+import secrets
 import subprocess
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -216,6 +217,50 @@ def test_service_starts_again_when_the_repository_is_full(site):
     site.lab.until(lambda: site.lab.tasks("large"), "the service runs again")
     assert site.snapshots("large") == []
     site.back_up("large")
+
+
+@pytest.mark.slow
+def test_large_dump_fails_at_once_when_the_repository_is_full(site):
+    site.serve("huge", "--backup-command", "busybox head -c 400000000 /dev/urandom")
+    site.wait_until_idle()
+    site.garage.garage("bucket", "set-quotas", "--max-size", "5MB", "backups")
+    try:
+        assert "quota" in site.back_up("huge", fails=True)
+    finally:
+        site.garage.garage("bucket", "set-quotas", "--max-size", "none", "backups")
+
+
+@pytest.mark.slow
+def test_files_that_vanish_fail_no_backup_and_a_rehearsal_leaves_nothing(site):
+    churn = "n=$((n + 1)); mkdir $n; for part in $(busybox seq 40); do echo >$n/$part; done"
+    site.serve("busy", script=f"cd /data; while :; do {churn}; busybox rm -rf $((n - 5)); done")
+
+    for _ in range(4):
+        site.back_up("busy")
+
+    assert site.job("busy")["LastRestored"] == "never"
+    assert "restore of busy: done" in site.lab.swarmlet("backup", "verify", "busy", timeout=240)
+    assert site.job("busy")["LastRestored"].endswith("ago")
+    site.lab.until(lambda: "rehearsal" not in site.lab.swarmlet("volume", "ls"), "no scratch volume")
+    assert "busy ok" in site.lab.swarmlet("volume", "ls", "--format", "{{.Name}} {{.Backup}}")
+
+
+@pytest.mark.slow
+def test_configs_that_have_not_changed_are_stored_once(site):
+    for number in range(20):
+        site.lab.swarmlet("config", "create", f"part{number}", "-", stdin=secrets.token_urlsafe(700_000))
+
+    def added_bytes():
+        site.back_up()
+        listed = json.loads(site.garage.restic("snapshots", "--no-lock", "--json", "--tag", "state"))
+        return listed[-1]["summary"]["data_added"]
+
+    try:
+        first, second = added_bytes(), added_bytes()
+    finally:
+        site.lab.swarmlet("config", "rm", *(f"part{number}" for number in range(20)))
+
+    assert first > 18_000_000 and second < first * 0.6
 
 
 @pytest.mark.slow

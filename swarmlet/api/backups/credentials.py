@@ -28,6 +28,7 @@ ENTRYPOINT = (
 
 _PEM = re.compile(r"^-----BEGIN ([A-Z ]{1,40})-----\n[A-Za-z0-9+/=\n]*-----END \1-----$", re.MULTILINE)
 _VARIABLE = re.compile(r"(?:export +)?(\w+) *= *(.*)")
+_COMMENT_AFTER_QUOTES = re.compile(r"""("[^"]*"|'[^']*')\s+#""")
 _HOST_KEY = re.compile(r"\S+ (?:ssh|ecdsa|sk)-\S+ [A-Za-z0-9+/=]+(?: .*)?")
 _KNOWN = re.compile(rf"{PASSWORD}|{PASSPHRASE}|RESTIC_COMPRESSION|RESTIC_PACK_SIZE|AWS_[A-Z_]+")
 _SSH_OPTIONS = (
@@ -79,6 +80,23 @@ def parse_credentials(data: bytes, repository: str) -> Credentials:
     found.passphrase = found.variables.pop(PASSPHRASE, "")
     _check_complete(found, repository)
     return found
+
+
+def check_no_comments(name: str, data: bytes) -> None:
+    """Raises InvalidArgument if a value seems to be followed by a comment, which would be part of it.
+
+    For new data only: a repository may have such a password already.
+    """
+    for number, line in enumerate(map(str.strip, textfile.decode(data, "line").split("\n")), start=1):
+        if (variable := _VARIABLE.fullmatch(line)) is None:
+            continue
+        value = variable[2]
+        if _COMMENT_AFTER_QUOTES.match(value) or (_unquoted(value) == value and re.search(r"\s#", line)):
+            raise InvalidArgument(
+                f"secret {name} cannot be used for backups: line {number} has a comment after its value. Put "
+                "it on a line of its own. If the repository was made with this line, the comment is part of "
+                "its password: put quotes around all that follows the ="
+            )
 
 
 def setup_line(repository: str, credentials: Credentials) -> bytes:

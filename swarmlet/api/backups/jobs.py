@@ -10,6 +10,8 @@ from swarmlet.api import pb
 
 STATE, PRUNE, CHECK = CLUSTER_JOBS = ("state", "prune", "check")
 """Their keys, and their fields in ClusterBackups. The key of a service's job is the service's id."""
+REHEARSAL = "/rehearsal"
+"""After the service's id, in the key of the job that rehearses its restore."""
 OVERDUE_AFTER = timedelta(hours=1)
 DEFAULT_RETENTION = pb.BackupRetention(last=3, daily=7, weekly=4, monthly=6)
 _SCHEDULES = {STATE: "17 2 * * *", PRUNE: "", CHECK: "47 4 * * 0"}
@@ -29,7 +31,13 @@ class BackupJob(NamedTuple):
     status: pb.BackupStatus
 
     @property
+    def is_rehearsal(self) -> bool:
+        return self.key.endswith(REHEARSAL)
+
+    @property
     def title(self) -> str:
+        if self.is_rehearsal:
+            return f"rehearsal of the restore of {self.service}"
         return f"backup of {self.service}" if self.service else _TITLES[self.key]
 
     def state(self, now: datetime) -> str:
@@ -53,7 +61,7 @@ class BackupJob(NamedTuple):
 
 
 def backup_jobs(cluster: pb.Cluster | None, services: Iterable[pb.Service]) -> Iterator[BackupJob]:
-    """All jobs, in the order in which they run if they are queued together."""
+    """All jobs but rehearsals, in the order in which they run if they are queued together."""
     if cluster is not None and cluster.spec.backup.repository:
         yield from (service_job(service) for service in services if service.spec.HasField("backup"))
         yield from (cluster_job(cluster, key) for key in CLUSTER_JOBS)
@@ -61,6 +69,18 @@ def backup_jobs(cluster: pb.Cluster | None, services: Iterable[pb.Service]) -> I
 
 def service_job(service: pb.Service) -> BackupJob:
     return BackupJob(service.id, service.spec.name, schedule_of(service.spec.backup), service.backup_status)
+
+
+def rehearsal_job(service: pb.Service) -> BackupJob:
+    return BackupJob(service.id + REHEARSAL, service.spec.name, pb.Schedule(), service.rehearsal_status)
+
+
+def job_with_key(service: pb.Service, key: str) -> BackupJob:
+    return rehearsal_job(service) if key.endswith(REHEARSAL) else service_job(service)
+
+
+def service_id_of(key: str) -> str:
+    return key.removesuffix(REHEARSAL)
 
 
 def cluster_job(cluster: pb.Cluster, key: str) -> BackupJob:

@@ -11,6 +11,8 @@ from swarmlet.api import pb
 DEFAULT_IMAGE = "restic/restic:0.18.1"
 VOLUME, DUMP, STATE = KINDS = ("volume", "dump", "state")
 STATE_PATH = "/swarm.backup"
+FILLED_SUFFIX, SCRATCH_SUFFIX = TEMPORARY_SUFFIXES = (".swarmlet-restore", ".swarmlet-rehearsal")
+"""Of the names of the volumes that a restore and a rehearsal fill."""
 _VOLUMES = "/volumes/"
 
 

@@ -1956,6 +1956,32 @@ class ListSnapshotsResponse(_message.Message):
 Global___ListSnapshotsResponse: _TypeAlias = ListSnapshotsResponse  # noqa: Y015
 
 @_typing.final
+class ExportDumpRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """The name of a service, which may have been removed."""
+    @_builtins.property
+    def at(self) -> _timestamp_pb2.Timestamp:
+        """Absent: the newest dump."""
+
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportDumpRequest: _TypeAlias = ExportDumpRequest  # noqa: Y015
+
+@_typing.final
 class RestoreVolumeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2054,9 +2080,12 @@ class StartBackupRequest(_message.Message):
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    VERIFY_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     check: _builtins.bool
     """Checks the repository instead."""
+    verify: _builtins.bool
+    """Rehearses the restore of the services instead. From feature level 5 on."""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References, as in GetServiceRequest. Empty: all services that have backups, and the swarm's state."""
@@ -2067,10 +2096,11 @@ class StartBackupRequest(_message.Message):
         operation_id: _builtins.str = ...,
         services: _abc.Iterable[_builtins.str] | None = ...,
         check: _builtins.bool = ...,
+        verify: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "operation_id", b"operation_id", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "operation_id", b"operation_id", "services", b"services", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2105,7 +2135,7 @@ class StartBackupResponse(_message.Message):
     index: _builtins.int
     @_builtins.property
     def runs(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """By the id of a service, or "state", "prune" or "check": BackupStatus.runs once the queued run has ended."""
+        """By the key of a job, as in swarmlet/api/backups/jobs.py: BackupStatus.runs once the queued run has ended."""
 
     def __init__(
         self,

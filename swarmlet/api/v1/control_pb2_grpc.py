@@ -295,6 +295,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsResponse.FromString,
                 _registered_method=True)
+        self.ExportDump = channel.unary_stream(
+                '/swarmlet.v1.Control/ExportDump',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExportDumpRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/swarmlet.v1.Control/Watch',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.WatchRequest.SerializeToString,
@@ -697,6 +702,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportDump(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1062,6 +1073,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListSnapshots,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsResponse.SerializeToString,
+            ),
+            'ExportDump': grpc.unary_stream_rpc_method_handler(
+                    servicer.ExportDump,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ExportDumpRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -2553,6 +2569,33 @@ class Control:
             '/swarmlet.v1.Control/ListSnapshots',
             swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.ListSnapshotsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportDump(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmlet.v1.Control/ExportDump',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ExportDumpRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.VolumeAnswer.FromString,
             options,
             channel_credentials,
             insecure,

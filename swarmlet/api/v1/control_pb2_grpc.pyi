@@ -97,6 +97,7 @@ class ControlStub:
     RestoreVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]
     StartBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]
     ListSnapshots: _grpc.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]
+    ExportDump: _grpc.UnaryStreamMultiCallable[_control_pb2.ExportDumpRequest, _operations_pb2.VolumeAnswer]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]
@@ -171,6 +172,7 @@ class ControlAsyncStub(ControlStub):
     RestoreVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     StartBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]  # type: ignore[assignment]
     ListSnapshots: _aio.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
+    ExportDump: _aio.UnaryStreamMultiCallable[_control_pb2.ExportDumpRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchResponse]  # type: ignore[assignment]
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsResponse]  # type: ignore[assignment]
     ReadIndex: _aio.UnaryUnaryMultiCallable[_control_pb2.ReadIndexRequest, _control_pb2.ReadIndexResponse]  # type: ignore[assignment]
@@ -554,6 +556,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListSnapshotsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ListSnapshotsResponse], _abc.AsyncIterator[_control_pb2.ListSnapshotsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ExportDump(
+        self,
+        request: _control_pb2.ExportDumpRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.VolumeAnswer], _abc.AsyncIterator[_operations_pb2.VolumeAnswer]]: ...
 
     @_abc_1.abstractmethod
     def Watch(

@@ -439,12 +439,18 @@ class BackupStatus(_message.Message):
     DUE_AT_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    IS_SKIPPED_FIELD_NUMBER: _builtins.int
     runs: _builtins.int
     """The number of runs that have ended, and why the last one has failed."""
     error: _builtins.str
     size_bytes: _builtins.int
     repository: _builtins.str
     """The repository of the last successful run."""
+    summary: _builtins.str
+    """Of a rehearsal: what its last successful run has found, such as "3 tables with 601 rows"."""
+    is_skipped: _builtins.bool
+    """Of a rehearsal: `error` only says that no node had room for it."""
     @_builtins.property
     def next_run(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -488,10 +494,12 @@ class BackupStatus(_message.Message):
         due_at: _timestamp_pb2.Timestamp | None = ...,
         schedule: _specs_pb2.Schedule | None = ...,
         repository: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        is_skipped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "schedule", b"schedule", "started_at", b"started_at", "stopped_until", b"stopped_until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "repository", b"repository", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "is_skipped", b"is_skipped", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "repository", b"repository", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "summary", b"summary", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2057,6 +2065,7 @@ class Service(_message.Message):
     WEBHOOKS_FIELD_NUMBER: _builtins.int
     GATE_FIELD_NUMBER: _builtins.int
     BACKUP_STATUS_FIELD_NUMBER: _builtins.int
+    REHEARSAL_STATUS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def version(self) -> Global___Version: ...
@@ -2108,6 +2117,10 @@ class Service(_message.Message):
     def gate(self) -> Global___RolloutGate: ...
     @_builtins.property
     def backup_status(self) -> Global___BackupStatus: ...
+    @_builtins.property
+    def rehearsal_status(self) -> Global___BackupStatus:
+        """Of restores into scratch volumes. From `next_run` on, a database's next backup is followed by one."""
+
     def __init__(
         self,
         *,
@@ -2130,10 +2143,11 @@ class Service(_message.Message):
         webhooks: _abc.Iterable[Global___Webhook] | None = ...,
         gate: Global___RolloutGate | None = ...,
         backup_status: Global___BackupStatus | None = ...,
+        rehearsal_status: Global___BackupStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2084,6 +2084,7 @@ class BackupPolicy(_message.Message):
     RESTORE_COMMAND_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
     TIMEOUT_NS_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
     cron: _builtins.str
     """As in Schedule."""
     time_zone: _builtins.str
@@ -2095,6 +2096,8 @@ class BackupPolicy(_message.Message):
     """The service is stopped while its volumes are read."""
     timeout_ns: _builtins.int
     """How long a backup may take; 0 is 1 h with `stop`, and 6 h otherwise."""
+    database: _builtins.str
+    """"postgres", "mariadb" or "mysql": stands for both commands. From feature level 5 on."""
     def __init__(
         self,
         *,
@@ -2104,10 +2107,11 @@ class BackupPolicy(_message.Message):
         restore_command: _builtins.str = ...,
         stop: _builtins.bool = ...,
         timeout_ns: _builtins.int = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "cron", b"cron", "restore_command", b"restore_command", "stop", b"stop", "time_zone", b"time_zone", "timeout_ns", b"timeout_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "cron", b"cron", "database", b"database", "restore_command", b"restore_command", "stop", b"stop", "time_zone", b"time_zone", "timeout_ns", b"timeout_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.cli import pb
+from swarmlet.cli.commands.volume.restore import at_flag
+from swarmlet.cli.commands.volume.transfer import write_export
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
@@ -30,6 +32,7 @@ _JOB_HEADERS = {
     "Method": "METHOD",
     "Schedule": "SCHEDULE",
     "LastSuccess": "LAST SUCCESS",
+    "LastRestored": "LAST RESTORED",
     "Size": "SIZE",
     "State": "STATE",
     "Error": "ERROR",
@@ -76,6 +79,7 @@ def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snap
         warn(['the swarm has no backups: see "swarmlet swarm update --backup-to"'], "Warning: ")
     elif cluster.HasField("recovery"):
         warn([SCHEDULES_PAUSED], "Warning: ")
+    _warn_of_unsaved(client)
 
 
 @backup.command("now", usage="[OPTIONS] [SERVICE...]")
@@ -86,7 +90,33 @@ def now(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
 
     Fails if a backup fails. Ctrl-C ends the waiting, not the backups.
     """
-    _run(options.connect(), pb.StartBackupRequest(services=args), detach=detach)
+    client = options.connect()
+    _run(client, pb.StartBackupRequest(services=args), detach=detach)
+    if not args:
+        _warn_of_unsaved(client)
+
+
+@backup.command("verify", usage="[OPTIONS] [SERVICE...]")
+@BoolFlag.option("-d", "--detach", help="Exit at once instead of waiting for the result")
+@click.pass_obj
+def verify(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
+    """Rehearse the restore of services; without names of all that have backups
+
+    Restores the newest backup into a scratch volume, and removes that again. The service is not touched.
+    """
+    _run(options.connect(), pb.StartBackupRequest(services=args, verify=True), detach=detach)
+
+
+@backup.command("export", usage="[OPTIONS] SERVICE")
+@at_flag
+@click.option("-o", "--output", metavar="file", default="-", help="Write to a file, instead of STDOUT")
+@click.pass_obj
+def export(options: GlobalOptions, args: tuple[str, ...], at: datetime | None, output: str) -> None:
+    """Get a service's dump out of the repository"""
+    request = pb.ExportDumpRequest(service=args[0])
+    if at is not None:
+        request.at.FromDatetime(at)
+    write_export(options, "ExportDump", request, output)
 
 
 @backup.command("check")
@@ -111,17 +141,28 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
             if status.error or not status.runs:
                 errors.append(f"{job.title} failed: {status.error or 'it was turned off meanwhile'}")
             else:
-                size = f" ({format_size(status.size_bytes)})" if status.size_bytes else ""
+                summary = f", {status.summary}" if status.summary else ""
+                size = f" ({format_size(status.size_bytes)}{summary})" if status.size_bytes else ""
                 click.echo(f"{job.title}: done{size}")
     if errors:
         raise CliError("\n".join(errors))
 
 
+def _warn_of_unsaved(client: Client) -> None:
+    from swarmlet.api.backups.coverage import unsaved_volumes, unsaved_warnings
+
+    warn(unsaved_warnings(unsaved_volumes(client.find(pb.Service), client.find(pb.Volume))), "Warning: ")
+
+
 def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
     """The jobs with these keys, in the order in which they run."""
-    from swarmlet.api.backups.jobs import CLUSTER_JOBS, cluster_job, service_job
+    from swarmlet.api.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
 
-    jobs = {key: service_job(client.get(pb.Service, key)) for key in keys if key not in CLUSTER_JOBS}
+    jobs = {
+        key: job_with_key(client.get(pb.Service, service_id_of(key)), key)
+        for key in keys
+        if key not in CLUSTER_JOBS
+    }
     if own := [key for key in CLUSTER_JOBS if key in keys]:
         cluster = client.get(pb.Cluster)
         jobs.update((key, cluster_job(cluster, key)) for key in own)
@@ -132,17 +173,23 @@ def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
     from swarmlet.cli.output.pretty import ago
 
     status, at = job.status, datetime.now(UTC)
-    method = ""
+    method, restored, state, error = "", "", job.state(at), status.error
     if service is not None:
-        method = "command" if service.spec.backup.command else "stop" if service.spec.backup.stop else "live"
+        policy, rehearsal = service.spec.backup, service.rehearsal_status
+        method = policy.database or ("command" if policy.command else "stop" if policy.stop else "live")
+        restored = ago(rehearsal.last_success, at) if rehearsal.HasField("last_success") else "never"
+        if rehearsal.error and not error:
+            error = f"rehearsal: {rehearsal.error}"
+            state = "rehearsal failed" if state == "ok" and not rehearsal.is_skipped else state
     return {
         "Name": job.service or f"({job.key})",
         "Method": method,
         "Schedule": f"{job.schedule.cron} {job.schedule.time_zone}".strip(),
         "LastSuccess": ago(status.last_success, at) if status.HasField("last_success") else "never",
+        "LastRestored": restored,
         "Size": format_size(status.size_bytes) if status.size_bytes else "",
-        "State": job.state(at),
-        "Error": status.error,
+        "State": state,
+        "Error": " ".join(error.split()),
     }
 
 

@@ -8,8 +8,10 @@ from typing import Final
 EXAMPLES: Final[Mapping[str, str]] = {
     "backup": "ls",
     "backup check": "",
+    "backup export": "--at 24h --output shop.sql shop_db",
     "backup ls": "shop_db",
     "backup now": "shop_db",
+    "backup verify": "shop_db",
     "certificate": "ls",
     "certificate add": "fullchain.pem privkey.pem",
     "certificate inspect": "--format '{{.Issued.Issuer}}' shop.example.com",

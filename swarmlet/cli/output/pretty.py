@@ -167,6 +167,7 @@ def _backup(service: pb.Service, now: datetime) -> Iterator[str]:
     yield "Backup:"
     yield f" Schedule:\t{policy.cron} ({policy.time_zone or 'UTC'})"
     fields = {
+        " Database:\t": policy.database,
         " Command:\t": policy.command,
         " Restore:\t": policy.restore_command,
         " Stop:\t\t": "true" if policy.stop else "",

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from swarmlet.api import pb
+from swarmlet.api.backups.layout import TEMPORARY_SUFFIXES
 from swarmlet.api.departure import is_silent
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.volumes import describe_volumes, volume_argument
@@ -144,7 +145,9 @@ def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Nod
     for volume in volumes:
         argument = volume_argument(volume.claim.spec)
         if not volume.HasField("claim"):
-            unclaimed += [volume.name] * (volume.name not in present and not volume.HasField("superseded"))
+            is_leftover = volume.HasField("superseded") or volume.name.endswith(TEMPORARY_SUFFIXES)
+            if volume.name not in present and not is_leftover:
+                unclaimed.append(volume.name)
         elif volume.name not in present:
             notes.append(
                 f"the tasks of its pinned volume {volume.name} wait for the data. "

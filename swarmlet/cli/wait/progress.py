@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.backups.coverage import inner_volumes
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.client import Client
@@ -267,6 +268,8 @@ class ServiceWaiter:
                 continue
             if status.gate:
                 click.echo(f"Service {awaited.name}: {status.gate}")
+            for slot in status.slots.values():
+                warnings += (f"Warning: {why}" for _, why in inner_volumes(status.service.spec, slot.task))
             if status.unplaced:
                 warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:

@@ -20,6 +20,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.project_files import PART_BYTES, PROJECT_BYTES_MAX
 from swarmlet.api.volumes import is_local
+from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.project import absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
@@ -100,6 +101,8 @@ class Mounts:
                 text = f"service {name}: cannot read {error.filename or shown}: {error.strerror}"
                 self._project.refuse(("services", name, "volumes"), text)
             else:
+                if result.startswith(f"{pinned}volume "):
+                    result += backup_note(self._project.section("services"), name, mount)
                 self.lines.append(f"{name}: {shown and f'{shown} at '}{mount.get('target')}: {result}")
         return volumes, configs
 

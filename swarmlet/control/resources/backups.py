@@ -1,13 +1,17 @@
-"""`backup now`, `check` and `ls`: queues runs for `manager.backups`, and lists the repository."""
+"""The commands of `backup`: queues runs for `manager.backups`, and reads the repository."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from datetime import UTC
 from functools import partial
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import CHECK, backup_jobs
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.api.backups.jobs import CHECK, REHEARSAL, backup_jobs
+from swarmlet.api.backups.layout import DUMP, dump_path, newest
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.clusters import require_cluster
@@ -53,6 +57,23 @@ async def list_snapshots(
     yield pb.ListSnapshotsResponse(snapshots=[s for s in found if request.service in ("", s.service)])
 
 
+async def export_dump(
+    view: Tables, restic: Restic, request: pb.ExportDumpRequest
+) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    """Yields the service's newest dump up to that time. Raises NotFound."""
+    found = await restic.snapshots("--host", require_cluster(view).id)
+    dumps = [each for each in found if each.kind == DUMP and each.service == request.service]
+    snapshot = newest(dumps, request.at.ToDatetime(UTC) if request.HasField("at") else None)
+    if snapshot is None:
+        raise NotFound(f"service {request.service[:100]} has no dump{' that old' if dumps else ''}")
+    async with aclosing(
+        restic.stream(["dump", "--no-lock", snapshot.id, dump_path(snapshot.service)])
+    ) as chunks:
+        async for chunk in chunks:
+            yield pb.VolumeAnswer(data=chunk)
+    yield pb.VolumeAnswer(is_done=True)
+
+
 def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
     """The jobs to run. Raises NotFound, and FailedPrecondition if one cannot run."""
     repository_of(view)
@@ -68,4 +89,10 @@ def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
                 f'service {name} has no backups: add them with "swarmlet service update --backup-cron '
                 f"'0 3 * * *' {name}\""
             )
+    if request.verify:
+        require_feature("backup verify", DATABASE_BACKUPS_LEVEL, view.feature_level)
+        services = services or [service for service in view.services if service.spec.HasField("backup")]
+        if not services:
+            raise FailedPrecondition("no service has backups")
+        return [service.id + REHEARSAL for service in services]
     return [s.id for s in services] or [j.key for j in backup_jobs(cluster, view.services) if j.key != CHECK]

@@ -29,6 +29,9 @@ STOP_GRACE_PERIOD_NS = 20 * 10**9
 _LINES_KEPT = 3
 _LINE_LENGTH_MAX = 400
 _RETRY = re.compile(r".* returned error, retrying after \S+ (.*)")
+# restic 0.18 may hang after this line, for example in a large backup to a full repository.
+_NOT_SAVED = re.compile(r"Save\(<(?!lock/)\S+\) failed: (.*)")
+_VANISHED = re.compile(rb': no such file or directory(\\n)?"},"during":')
 
 
 class ResticError(FailedPrecondition):
@@ -110,7 +113,7 @@ class Restic:
                     errors.add(output.stderr)
                 elif output.HasField("exit_code"):
                     exit_code = output.exit_code
-        if exit_code != 0:
+        if exit_code != 0 and not (exit_code == INCOMPLETE and errors.are_of_vanished_files):
             raise errors.error(exit_code or 1)
 
 
@@ -122,13 +125,26 @@ class _ErrorOutput:
         self._lines: deque[str] = deque(maxlen=_LINES_KEPT)
         self._rest = b""
         self._retrying_since: float | None = None
+        self._file_errors: set[bool] = set()
+        """For each kind of error about a file that has occurred, whether that file no longer exists."""
+
+    @property
+    def are_of_vanished_files(self) -> bool:
+        return self._file_errors == {True}
 
     def add(self, data: bytes) -> None:
         """Collects restic's error lines. Raises ResticError once the repository has failed for too long."""
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[: 16 * _LINE_LENGTH_MAX]
         now = asyncio.get_running_loop().time()
-        for line in filter(None, map(_text_of, lines)):
+        about_files = [line for line in lines if line.startswith(b'{"message_type":"error"')]
+        vanished = {line for line in about_files if _VANISHED.search(line)}
+        self._file_errors.update(line in vanished for line in about_files)
+        for line in filter(None, (_text_of(each) for each in lines if each not in vanished)):
+            if refusal := _NOT_SAVED.match(line):
+                raise ResticError(
+                    f"the repository {self._config.repository} takes no more data: {refusal[1]}"
+                )
             if "operation successful after" in line:
                 self._retrying_since = None
             elif retry := _RETRY.match(line):

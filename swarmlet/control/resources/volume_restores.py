@@ -2,7 +2,7 @@
 
 The present volume and its tasks are untouched until the new one is complete. The filling lasts as long as the
 client's call; the replacement is a move, which any leader finishes. What a lost node or leader leaves of a
-filling is removed by the next restore of that volume.
+filling is removed by the next restore of that volume. A rehearsal is a filling without the replacement.
 """
 
 from __future__ import annotations
@@ -11,17 +11,20 @@ import asyncio
 import random
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.backups.layout import DUMP, VOLUME, newest, volume_path
+from swarmlet.api.backups.coverage import inner_volumes
+from swarmlet.api.backups.databases import dump_command, restore_command
+from swarmlet.api.backups.jobs import REHEARSAL
+from swarmlet.api.backups.layout import DUMP, FILLED_SUFFIX, SCRATCH_SUFFIX, VOLUME, newest, volume_path
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.ids import new_id
-from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.api.taskstate import is_desired, is_occupying, is_running
 from swarmlet.api.volumes import (
     LOST,
     NAME_LENGTH_MAX,
@@ -34,10 +37,10 @@ from swarmlet.api.volumes import (
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.control.resources.dump_loader import DumpLoader
+from swarmlet.control.resources.dump_loader import DumpLoader, Loaded, has_data, inspect_volume
 from swarmlet.control.resources.restic import Restic
 from swarmlet.control.resources.runs import Runs
-from swarmlet.control.resources.volume_calls import call_node, complete_call, node_with
+from swarmlet.control.resources.volume_calls import complete_call, node_with
 from swarmlet.control.resources.volume_moves import (
     SPARE_BYTES,
     begin_replacement,
@@ -46,6 +49,7 @@ from swarmlet.control.resources.volume_moves import (
     kept_name,
 )
 from swarmlet.control.resources.volumes import check_not_moving, key_of
+from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
@@ -53,9 +57,13 @@ from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.quantities import format_size
 from swarmlet.util.task_set import run_to_completion
 
-FILLED_SUFFIX = ".swarmlet-restore"
+NODES_TRIED_MAX = 10
 UNUSED_TIMEOUT_SECONDS = 120.0
 """How long the tasks that have filled a volume may take to stop."""
+
+
+class NoRoom(FailedPrecondition):
+    """A node's disk is too full for the restored data."""
 
 
 @dataclass
@@ -69,10 +77,16 @@ class _Plan:
     """False for a copy that one node has for itself, as the tasks of a global service do."""
     kept_name: str = ""
     """The volume that has the data already, if it does not come from the snapshot."""
+    suffix: str = FILLED_SUFFIX
+    loader: DumpLoader | None = None
+
+    def filled(self, key: VolumeKey) -> str:
+        """Returns the name of the new volume for `key`."""
+        return key.name[: NAME_LENGTH_MAX - len(self.suffix)] + self.suffix
 
     def source(self, key: VolumeKey) -> str:
         """Returns the name of the volume whose data replaces that of `key`."""
-        return self.kept_name or _filled(key.name)
+        return self.kept_name or self.filled(key)
 
 
 @dataclass
@@ -110,7 +124,7 @@ class Restores:
                 await self._prepare(plan)
                 yield response
                 result = deepcopy(response)
-                result.warnings.extend(await self._fill(plan))
+                result.warnings.extend((await self._fill(plan)).warnings)
                 await self._until_unused(plan)
                 result.MergeFrom(await self._put_in_place(plan))
             finally:
@@ -118,6 +132,39 @@ class Restores:
                 with suppress(SwarmletError):
                     await run_to_completion(self._clean_up(plan))
         yield result
+
+    async def rehearse(self, snapshot: pb.BackupSnapshot, key: VolumeKey, home: pb.Node | None) -> Loaded:
+        """Fills scratch volumes from the snapshot, and removes them. Raises NoRoom and FailedPrecondition.
+
+        `home` is the node with the present data, which is tried first.
+        """
+        view = self.store.view
+        nodes = sorted(_candidates(view, key), key=lambda node: (home is None or node.id != home.id, node.id))
+        plan = replace(_plan(view, key, snapshot, nodes[0], ""), suffix=SCRATCH_SUFFIX)
+        # The disk is shared with services in use. A loaded dump also needs indexes and a log.
+        needed_bytes = 2 * snapshot.size_bytes + SPARE_BYTES
+        if snapshot.kind == DUMP and home is not None and home.status.state == pb.NODE_STATE_READY:
+            needed_bytes += sum([(await self._inspect(home.id, each.name)).size_bytes for each in plan.keys])
+        try:
+            await self._clean_up(plan)
+            for node in nodes[:NODES_TRIED_MAX]:
+                if (await self._inspect(node.id, plan.filled(key))).free_bytes >= needed_bytes:
+                    plan.node = node
+                    return await self._fill(plan)
+            raise NoRoom(f"no node has room for it: it needs {format_size(needed_bytes, 3)}")
+        finally:
+            with suppress(SwarmletError):
+                await run_to_completion(self._clean_up(plan))
+
+    async def misplaced_data(self, service: pb.Service) -> list[str]:
+        """Says where running tasks have data in their image's own volume, inside a named one."""
+        view = self.store.view
+        return [
+            reason
+            for task in filter(is_running, list(view.tasks.find("service", service.id)))
+            for name, reason in inner_volumes(service.spec, task)
+            if await has_data(view, self.agents, task.node_id, name)
+        ]
 
     async def _undo_restore(self, plan: _Plan) -> pb.RestoreVolumeResponse:
         """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
@@ -145,22 +192,29 @@ class Restores:
         view, hostname = self.store.view, self.store.view.hostname(plan.node.id)
         for key in plan.keys:
             (check_replacement if plan.is_claimed else _check_unused)(view, key, plan.node)
+        if (
+            plan.snapshot.kind == VOLUME
+            and plan.service
+            and (found := await self.misplaced_data(plan.service))
+        ):
+            raise FailedPrecondition(f"a restore would not bring the data back: {found[0]}")
         await self._clean_up(plan)
-        facts = await self._inspect(plan.node.id, _filled(plan.keys[0].name))
+        facts = await self._inspect(plan.node.id, plan.filled(plan.keys[0]))
         if facts.free_bytes < plan.snapshot.size_bytes + SPARE_BYTES:
-            raise FailedPrecondition(
+            raise NoRoom(
                 f"node {hostname} has no room for the backup of {format_size(plan.snapshot.size_bytes, 3)}: "
                 f"{format_size(facts.free_bytes, 3)} are free. Make room, or choose another node with --node"
             )
 
-    async def _fill(self, plan: _Plan) -> list[str]:
-        """Returns warnings."""
+    async def _fill(self, plan: _Plan) -> Loaded:
         snapshot, node_id = plan.snapshot, plan.node.id
-        filled = {key.name: _filled(key.name) for key in plan.keys}
+        filled = {key.name: plan.filled(key) for key in plan.keys}
         if snapshot.kind == DUMP:
             assert plan.service is not None
-            loader = DumpLoader(self.store, self.agents, self.runs, self.restic, plan.service, node_id)
-            return await loader.load(snapshot, filled, self.now())
+            plan.loader = DumpLoader(
+                self.store, self.agents, self.runs, self.restic, plan.service, node_id, filled
+            )
+            return await plan.loader.load(snapshot, self.now())
         mount = pb.Mount(
             type=pb.MOUNT_TYPE_VOLUME, source=filled[snapshot.volume], target=volume_path(snapshot.volume)
         )
@@ -172,7 +226,7 @@ class Restores:
         # neither a stale one nor read-only credentials are in the way; restic verifies all that it reads.
         arguments = ["restore", "--no-lock", "--quiet", "--sparse", "--target", "/", snapshot.id]
         await self.restic.run(arguments, node_id=node_id, mounts=[mount])
-        return []
+        return Loaded()
 
     async def _replace(self, plan: _Plan) -> list[pb.Volume]:
         """Moves the claims. Returns the copies that are kept as superseded."""
@@ -185,6 +239,10 @@ class Restores:
                 begin_replacement(
                     tx, key, node, filled=plan.source(key), operation_id=move_id, now=self.now()
                 )
+            saved = plan.service.backup_status.volumes if plan.service else ()
+            if plan.service and saved and {key.name for key in plan.keys}.issuperset(saved):
+                with editing_status(tx, plan.service.id + REHEARSAL) as status:
+                    status.last_success.FromDatetime(self.now())
 
         # If the client leaves now, the clean-up has to know whether the move has begun.
         await run_to_completion(self.store.update(begin))
@@ -223,13 +281,14 @@ class Restores:
 
     async def _clean_up(self, plan: _Plan) -> None:
         """Removes what is left of the new volumes, unless a move still needs them."""
-        if not _are_moving(self.store.view, plan):
+        if plan.suffix == SCRATCH_SUFFIX or not _are_moving(self.store.view, plan):
             await self._until_unused(plan)
             await self._remove_filled(plan)
 
     async def _remove_filled(self, plan: _Plan) -> None:
         view = self.store.view
-        for name in (_filled(key.name) for key in plan.keys):
+        unnamed = plan.loader.task.status.container_status.unnamed_volumes if plan.loader else ()
+        for name in (*map(plan.filled, plan.keys), *(volume.name for volume in unnamed)):
             holders = [n.id for n in view.nodes.find("volume", name) if n.status.state == pb.NODE_STATE_READY]
             for node_id in {plan.node.id, *holders}:
                 if (await self._inspect(node_id, name)).exists:
@@ -237,7 +296,7 @@ class Restores:
 
     async def _until_unused(self, plan: _Plan) -> None:
         """Waits until no task writes to the new volumes any more."""
-        view, names = self.store.view, [_filled(key.name) for key in plan.keys]
+        view, names = self.store.view, [plan.filled(key) for key in plan.keys]
 
         def is_writing(task: pb.Task) -> bool:
             node = view.nodes.get(task.node_id)
@@ -262,9 +321,7 @@ class Restores:
                     await watcher.next()
 
     async def _inspect(self, node_id: str, name: str) -> pb.VolumeFacts:
-        call = pb.VolumeCall(name=name, inspect=True)
-        async with aclosing(call_node(self.store.view, self.agents, node_id, call)) as responses:
-            return (await anext(responses)).facts
+        return await inspect_volume(self.store.view, self.agents, node_id, name)
 
 
 def _choose_snapshot(
@@ -276,11 +333,11 @@ def _choose_snapshot(
 ) -> pb.BackupSnapshot:
     """Returns the newest one of the volume's files, or of a dump of a service that writes to it."""
     found = [s for s in snapshots if s.kind == VOLUME and VolumeKey(s.volume, s.replica or SHARED) == key]
-    writers = {service.spec.name for service in view.services if key in _written_keys(service)}
+    writers = {service.spec.name for service in view.services if key in written_keys(service)}
     dumps = [each for each in snapshots if each.kind == DUMP and each.service in writers]
     saver = view.services.by_name(found[-1].service) if found else None
     # A dump says nothing of a shared volume whose files another service backs up.
-    if saver is None or saver.spec.backup.command:
+    if saver is None or dump_command(saver.spec.backup):
         found = sorted([*found, *dumps], key=lambda each: each.time.ToNanoseconds())
     at = request.at.ToDatetime(UTC) if request.HasField("at") else None
     chosen = newest(found, at)
@@ -311,13 +368,14 @@ def _plan(
     service, keys = view.services.by_name(snapshot.service), [key]
     if snapshot.kind == DUMP:
         assert service is not None
-        if not service.spec.backup.restore_command:
+        if not restore_command(service.spec.backup):
             raise FailedPrecondition(
                 f"the backup is a dump, and service {snapshot.service} has no command that loads it: set one "
-                f'with "swarmlet service update --backup-restore-command COMMAND {snapshot.service}"'
+                f'with "swarmlet service update --backup-restore-command COMMAND {snapshot.service}", or '
+                f'get it as a file with "swarmlet backup export {snapshot.service}"'
             )
-        shared = {each for other in view.services if other.id != service.id for each in _written_keys(other)}
-        keys += [each for each in _written_keys(service) if each != key and each not in shared]
+        shared = {each for other in view.services if other.id != service.id for each in written_keys(other)}
+        keys += [each for each in written_keys(service) if each != key and each not in shared]
     is_global = service is not None and service.spec.mode.HasField("global")
     is_claimed = claim_of(view, key) is not None or not (snapshot.node or origin or is_global)
     if node is None and not is_claimed:
@@ -342,7 +400,7 @@ def _plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest,
     return _Plan(pb.BackupSnapshot(), node, [key], None, claim_of(view, key) is not None, name)
 
 
-def _written_keys(service: pb.Service) -> list[VolumeKey]:
+def written_keys(service: pb.Service) -> list[VolumeKey]:
     """Returns the local volumes that the service's first replica writes to."""
     template = service.spec.task_template
     task = pb.Task(
@@ -358,24 +416,11 @@ def _choose_node(view: Tables, key: VolumeKey) -> pb.Node:
     claimed_id = (claim_of(view, key) or pb.VolumeClaim()).spec.node_id
     others = (claim_of(view, other) for task in users for other in claimed_keys(view, task))
     with_others = {claim.spec.node_id for claim in others if claim is not None}
-    taken = {
-        claim.spec.node_id for claim in view.volume_claims.find("name", key.name) if not claim.spec.released
-    }
     successors = {
         host.hostname for host in require_cluster(view).recovery.hosts if claimed_id in host.replaces
     }
-    candidates = [
-        node
-        for node in view.nodes
-        if node.status.state == pb.NODE_STATE_READY
-        and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-        and node.id not in taken - {claimed_id}
-        and all(node_matches(placement_of(view, task).constraints, node) for task in users)
-    ]
-    if not candidates:
-        raise FailedPrecondition(f"no active node meets the constraints of the services of volume {key.name}")
     return max(
-        candidates,
+        _candidates(view, key),
         key=lambda node: (
             node.id == claimed_id,
             any(task.node_id == node.id for task in users),
@@ -385,6 +430,24 @@ def _choose_node(view: Tables, key: VolumeKey) -> pb.Node:
             node.description.hostname,
         ),
     )
+
+
+def _candidates(view: Tables, key: VolumeKey) -> list[pb.Node]:
+    """Returns the nodes that could run the volume's tasks. Raises FailedPrecondition if there is none."""
+    users = [task for task in users_of(view, key) if is_desired(task)]
+    claims = [claim.spec for claim in view.volume_claims.find("name", key.name) if not claim.spec.released]
+    taken = {claim.node_id for claim in claims if claim.replica != key.replica}
+    nodes = [
+        node
+        for node in view.nodes
+        if node.status.state == pb.NODE_STATE_READY
+        and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+        and node.id not in taken
+        and all(node_matches(placement_of(view, task).constraints, node) for task in users)
+    ]
+    if not nodes:
+        raise FailedPrecondition(f"no active node meets the constraints of the services of volume {key.name}")
+    return nodes
 
 
 def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
@@ -400,7 +463,3 @@ def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
 
 def _are_moving(view: Tables, plan: _Plan) -> bool:
     return any(is_moving(claim_of(view, key) or pb.VolumeClaim()) for key in plan.keys)
-
-
-def _filled(name: str) -> str:
-    return name[: NAME_LENGTH_MAX - len(FILLED_SUFFIX)] + FILLED_SUFFIX

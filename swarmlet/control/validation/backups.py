@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 
 from swarmlet.api import pb
+from swarmlet.api.backups.credentials import check_no_comments
+from swarmlet.api.backups.databases import DATABASES, dump_command, restore_command
 from swarmlet.api.backups.jobs import schedule_of
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import BACKUPS_LEVEL, require_feature
+from swarmlet.api.features import BACKUPS_LEVEL, DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.api.jobs import is_job, validate_schedule
-from swarmlet.api.volumes import local_mounts
+from swarmlet.api.volumes import local_mounts, written_volumes
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.tables import Tables
@@ -43,6 +45,9 @@ def check_config(view: Tables, config: pb.BackupConfig) -> None:
     if not config.secret:
         raise InvalidArgument("--backup-to needs --backup-secret, the secret with the passwords")
     credentials_of(view, config)
+    before = (view.cluster() or pb.Cluster()).spec.backup
+    if (config.secret, config.repository) != (before.secret, before.repository):
+        check_no_comments(config.secret, (view.secrets.by_name(config.secret) or pb.Secret()).spec.data)
     for version in view.secrets.find("name", config.secret):
         for user in view.services.find("secret", version.id):
             raise _shared_secret(config.secret, user.spec.name)
@@ -65,6 +70,7 @@ def check_secret_change(view: Tables, name: str, data: bytes | None) -> None:
     if data is None:
         raise InvalidArgument(f"secret '{name}' is in use by the swarm's backups (--backup-secret)")
     credentials_of(view, config, data)
+    check_no_comments(name, data)
 
 
 def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
@@ -72,6 +78,14 @@ def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
     if spec.HasField("backup"):
         require_feature("a backup", BACKUPS_LEVEL, view.feature_level)
         repository_of(view)
+    if spec.backup.database:
+        require_feature("a backup of a database", DATABASE_BACKUPS_LEVEL, view.feature_level)
+    # A service that an earlier version has accepted can still be changed.
+    if _loads_nowhere(spec) and not _loads_nowhere((view.services.by_name(spec.name) or pb.Service()).spec):
+        raise FailedPrecondition(
+            f"service {spec.name} has no named local volume that its dump could be restored into: keep its "
+            'data in one. Or give it only a backup command, and get the dumps with "swarmlet backup export"'
+        )
     name = (view.cluster() or pb.Cluster()).spec.backup.secret
     if name and any(secret.secret_name == name for secret in spec.task_template.container_spec.secrets):
         raise _shared_secret(name, spec.name)
@@ -90,6 +104,10 @@ def validate_policy(spec: pb.ServiceSpec) -> None:
 
 
 def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
+    if policy.database and policy.database not in DATABASES:
+        return f"the database must be one of {', '.join(DATABASES)}"
+    if policy.database and (policy.command or policy.restore_command or policy.stop):
+        return "a database has its own commands, so it cannot be combined with others, or with stop"
     if policy.command and policy.stop:
         return "a command needs a running task, so it cannot be combined with stop"
     if policy.restore_command and not policy.command:
@@ -98,11 +116,15 @@ def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
         return f"a command must be text of at most {COMMAND_LENGTH_MAX} characters"
     if policy.timeout_ns and not 10**9 <= policy.timeout_ns <= TIMEOUT_DAYS_MAX * 86_400 * 10**9:
         return f"the timeout must be between a second and {TIMEOUT_DAYS_MAX} days"
-    if is_job(spec.mode) and (policy.command or policy.stop):
+    if is_job(spec.mode) and (dump_command(policy) or policy.stop):
         return "a job has no lasting task to stop, or to run a command in"
-    if not policy.command and not local_mounts(spec.task_template):
+    if not dump_command(policy) and not local_mounts(spec.task_template):
         return "the service has no named local volume, and no command whose output could be saved"
     return ""
+
+
+def _loads_nowhere(spec: pb.ServiceSpec) -> bool:
+    return bool(restore_command(spec.backup)) and not written_volumes(spec.task_template)
 
 
 def _shared_secret(secret: str, service: str) -> FailedPrecondition:

@@ -45,7 +45,10 @@ function copies() {
   // Of several copies, backups read those that are claimed or in use.
   const isCurrent = (row) => row.claim || row.users.size > 0;
   const withCurrent = new Set([...found.values()].filter(isCurrent).map((row) => row.name));
-  for (const row of found.values()) if (isCurrent(row) || !withCurrent.has(row.name)) row.backups = backups.get(row.name) ?? [];
+  const needed = new Set([...all("service").values()].flatMap((service) => service.needsBackup));
+  for (const row of found.values()) {
+    if (isCurrent(row) || !withCurrent.has(row.name)) Object.assign(row, { backups: backups.get(row.name) ?? [], needsBackup: needed.has(row.name) });
+  }
   return [...found.values()].sort((a, b) => byName(a, b) || a.hostname.localeCompare(b.hostname));
 }
 
@@ -86,10 +89,17 @@ function Copy({ row }) {
 /** The newest backup among those of the services that have saved the volume, or are to. */
 function Backup({ row }) {
   const backups = [...row.backups].sort((a, b) => b.at - a.at);
-  if (backups.length === 0) return html`<span class="quiet">none</span>`;
+  if (backups.length === 0) return row.needsBackup ? html`<${State} is="wait">no backup<//>` : html`<span class="quiet">none</span>`;
   const { at, hasFailed } = backups[0];
   return html`<${State} is=${hasFailed ? "bad" : at ? "ok" : "wait"}>
     ${at ? html`<${Ago} at=${at} />` : "not yet"}${hasFailed && ", the last attempt failed"}<//>`;
+}
+
+/** When a rehearsal has last restored that backup. */
+function Restored({ row }) {
+  const { restoredAt, hasFailedRehearsal } = [...row.backups].sort((a, b) => b.at - a.at)[0] ?? {};
+  if (hasFailedRehearsal) return html`<${State} is="bad">the rehearsal failed<//>`;
+  return restoredAt ? html`<${Ago} at=${restoredAt} />` : html`<span class="quiet">${row.backups.length > 0 ? "never" : "–"}</span>`;
 }
 
 const STEPS = { stopping: "stopping its tasks", copying: "copying", verifying: "verifying the copy" };
@@ -110,6 +120,7 @@ function VolumeTable({ rows, without, empty }) {
     ["Claim", (row) => html`<${Claim} row=${row} />`],
     ["Copy", (row) => html`<${Copy} row=${row} />`],
     ["Last backup", (row) => html`<${Backup} row=${row} />`],
+    ["Last restored", (row) => html`<${Restored} row=${row} />`],
     ["Size", size, "n"],
   ];
   return html`<${Table} label="Volumes" rows=${rows} empty=${empty} below=${move} columns=${columns.filter(([title]) => title !== without)} />

@@ -1,5 +1,5 @@
 """Scheduled backups, on the leader. restic does the work, in one-off tasks: `control.resources.restic`.
 
 `schedule` queues runs, `runner` takes them from the queue, and `operations` carries them out. All progress
-is in the store, so a new leader continues. Nothing here writes to a volume.
+is in the store, so a new leader continues. Only a rehearsal writes to a volume, a scratch one.
 """

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.backups.databases import dump_command
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.api.volumes import VolumeKey, is_moving, volume_keys
@@ -56,7 +57,7 @@ def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
     claims = (claim_of(view, copy.key) for copy in copies_of(view, service, now))
     if any(claim is not None and is_moving(claim) for claim in claims):
         return True
-    if not service.spec.backup.command or dump_task(view, service) is not None:
+    if not dump_command(service.spec.backup) or dump_task(view, service) is not None:
         return False
     return any(
         is_desired_up(task) and not is_running(task) and (task.node_id or not task.status.err)

@@ -11,14 +11,16 @@ from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.backups import frames, layout
+from swarmlet.api.backups.databases import dump_command, in_shell
 from swarmlet.api.backups.jobs import DEFAULT_RETENTION
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
-from swarmlet.api.volumes import volume_keys
+from swarmlet.api.volumes import VolumeKey, volume_keys
 from swarmlet.control.agents import TransientError
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
+from swarmlet.control.resources.volume_restores import Restores, written_keys
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
 from swarmlet.store.backups import credentials_of, repository_of
@@ -33,16 +35,15 @@ TRANSITION_SECONDS_MAX = 120.0
 """How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
 CHECKED_SHARE = "5%"
 """Of the data, chosen at random; the repository's structure is checked completely."""
-# Without pipefail, "pg_dumpall | gzip" would succeed whatever pg_dumpall does. Debian's sh lacks it.
-_WITH_PIPEFAIL = (
-    'if command -v bash >/dev/null; then exec bash -o pipefail -c "$1"; fi; '
-    '(set -o pipefail) 2>/dev/null && set -o pipefail; eval "$1"'
+_MOVE_ADVICE = (
+    '. That does not move the data: restore a dump afterwards, or use "swarmlet volume export" first'
 )
 
 
 class Outcome(NamedTuple):
     size_bytes: int = 0
     volumes: Sequence[str] = ()
+    summary: str = ""
 
 
 class _TaskReplaced(TransientError):
@@ -53,8 +54,14 @@ class Operations:
     """All methods raise SwarmletError."""
 
     def __init__(
-        self, store: Store, restic: Restic, state_source: StateSource, now: Callable[[], datetime]
+        self,
+        store: Store,
+        restic: Restic,
+        restores: Restores,
+        state_source: StateSource,
+        now: Callable[[], datetime],
     ) -> None:
+        self._restores = restores
         self._store = store
         self._view = store.view
         self._restic = restic
@@ -67,7 +74,43 @@ class Operations:
         With `stop`, the service stays stopped until the caller stores the outcome, or the deadline.
         """
         await self._until_settled(service)
-        if service.spec.backup.command:
+        misplaced = await self._restores.misplaced_data(service)
+        # What can be saved is still worth having.
+        outcome = await self._back_up_data(service, deadline)
+        if misplaced:
+            raise FailedPrecondition(f"it could not be restored: {misplaced[0]}{_MOVE_ADVICE}")
+        return outcome
+
+    async def rehearse(self, service: pb.Service) -> Outcome:
+        """Restores the service's newest dump, or the newest backup of each of its volumes, into scratch."""
+        name, policy = service.spec.name, service.spec.backup
+        listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
+        snapshots = [each for each in listed if each.service == name]
+        copies = copies_of(self._view, service, self._now())
+        if dump_command(policy):
+            copies = [copy for copy in copies if copy.key in written_keys(service)][:1]
+        elif misplaced := await self._restores.misplaced_data(service):
+            raise FailedPrecondition(misplaced[0])
+        if not copies:
+            raise FailedPrecondition(f"{name} has no named local volume that its dump could be loaded into")
+        size_bytes = 0
+        for copy in copies:
+            snapshot = layout.newest((each for each in snapshots if _is_of(each, copy, policy)), None)
+            if snapshot is None:
+                raise FailedPrecondition(
+                    f'volume {copy.key.name} has no backup yet: run "swarmlet backup now {name}"'
+                )
+            loaded = await self._restores.rehearse(snapshot, copy.key, self._view.nodes.get(copy.node_id))
+            size_bytes += snapshot.size_bytes
+        if not policy.database:
+            return Outcome(size_bytes)
+        summary = f"tables: {loaded.tables}, rows: {loaded.rows}"
+        if not loaded.rows:
+            raise FailedPrecondition(f"the newest dump holds no data ({summary})")
+        return Outcome(size_bytes, summary=summary)
+
+    async def _back_up_data(self, service: pb.Service, deadline: datetime) -> Outcome:
+        if dump_command(service.spec.backup):
             try:
                 return await self._back_up_dump(service)
             except _TaskReplaced:
@@ -145,7 +188,7 @@ class Operations:
         if (self._view.nodes.get(task.node_id) or pb.Node()).description.feature_level < BACKUPS_LEVEL:
             hostname = self._view.hostname(task.node_id)
             raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")
-        command = pb.ExecSpec(command=["sh", "-c", _WITH_PIPEFAIL, "sh", service.spec.backup.command])
+        command = pb.ExecSpec(command=in_shell(dump_command(service.spec.backup)))
         pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
         try:
             size_bytes = await self._save(
@@ -205,6 +248,12 @@ class Operations:
             else:
                 raise
         return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
+
+
+def _is_of(snapshot: pb.BackupSnapshot, copy: VolumeCopy, policy: pb.BackupPolicy) -> bool:
+    if dump_command(policy):
+        return snapshot.kind == layout.DUMP
+    return (VolumeKey(snapshot.volume, snapshot.replica), snapshot.node) == (copy.key, copy.node_tag)
 
 
 def _is_task_or_claim(change: Change) -> bool:

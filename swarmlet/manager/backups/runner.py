@@ -14,11 +14,21 @@ from functools import partial
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import CHECK, PRUNE, STATE, BackupJob, backup_jobs
+from swarmlet.api.backups.jobs import (
+    CHECK,
+    PRUNE,
+    REHEARSAL,
+    STATE,
+    BackupJob,
+    backup_jobs,
+    rehearsal_job,
+    service_id_of,
+)
 from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
 from swarmlet.api.jobs import next_run
 from swarmlet.control.agents import TransientError
 from swarmlet.control.resources.restic import LOCKED, Restic, ResticError
+from swarmlet.control.resources.volume_restores import NoRoom, Restores
 from swarmlet.manager.backups.operations import Operations, Outcome, StateSource
 from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
 from swarmlet.store.authors import acting_as, controller
@@ -32,6 +42,11 @@ from swarmlet.util.task_set import first_of
 TIMEOUT = timedelta(hours=6)
 STOPPED_TIMEOUT = timedelta(hours=1)
 RETRY_DELAY = timedelta(minutes=10)
+REHEARSAL_PERIOD = timedelta(days=6, hours=12)
+"""A rehearsal follows the first backup after this time: once a week, however long it takes."""
+REHEARSAL_RETRY_DELAY = timedelta(hours=12)
+REHEARSAL_PRECEDENCE = timedelta(minutes=10)
+"""Other jobs go first, unless they were queued so much later."""
 ERROR_LENGTH_MAX = 1_000
 
 log = structlog.get_logger(__name__)
@@ -39,10 +54,15 @@ log = structlog.get_logger(__name__)
 
 class BackupRunner:
     def __init__(
-        self, store: Store, restic: Restic, state_source: StateSource, now: Callable[[], datetime]
+        self,
+        store: Store,
+        restic: Restic,
+        restores: Restores,
+        state_source: StateSource,
+        now: Callable[[], datetime],
     ) -> None:
         self._store = store
-        self._operations = Operations(store, restic, state_source, now)
+        self._operations = Operations(store, restic, restores, state_source, now)
         self._now = now
 
     async def run(self) -> None:
@@ -54,13 +74,15 @@ class BackupRunner:
                 await self._run_job(await self._next_job())
 
     def _jobs(self) -> list[BackupJob]:
-        return list(backup_jobs(self._store.view.cluster(), self._store.view.services))
+        view = self._store.view
+        jobs = list(backup_jobs(view.cluster(), view.services))
+        return [*jobs, *(rehearsal_job(service) for job in jobs if (service := view.services.get(job.key)))]
 
     async def _next_job(self) -> BackupJob:
         with self._store.watching(_concerns_backups) as watcher:
             while True:
                 queued = [job for job in self._jobs() if job.status.HasField("queued_at")]
-                job = min(queued, key=lambda each: each.status.queued_at.ToNanoseconds(), default=None)
+                job = min(queued, key=partial(_place_in_queue, self._now()), default=None)
                 wait_seconds = None
                 if job is not None and not are_paused(self._store.view):
                     wait = job.status.queued_at.ToDatetime(UTC) - self._now()
@@ -84,12 +106,16 @@ class BackupRunner:
         await self._store.update(partial(_finish, job.key, outcome, repository, started_at, self._now()))
 
     async def _outcome(self, job: BackupJob) -> Outcome | SwarmletError:
-        service = self._store.view.services.get(job.key) or pb.Service()
+        service = self._store.view.services.get(service_id_of(job.key)) or pb.Service()
         policy = service.spec.backup
         default = STOPPED_TIMEOUT if policy.stop else TIMEOUT
         timeout = timedelta(microseconds=policy.timeout_ns // 1_000) or default
+        if job.is_rehearsal:
+            timeout = max(timeout, TIMEOUT)
         try:
             async with asyncio.timeout(timeout.total_seconds()):
+                if job.is_rehearsal:
+                    return await self._operations.rehearse(service)
                 if job.service:
                     return await self._operations.back_up_service(service, self._now() + timeout)
                 operations = self._operations
@@ -113,6 +139,11 @@ class BackupRunner:
             while (job := job_of(self._store.view, key)) is not None and job.status.HasField("started_at"):
                 with suppress(WatchOverflow):
                     await watcher.next()
+
+
+def _place_in_queue(now: datetime, job: BackupJob) -> tuple[bool, datetime]:
+    queued_at = job.status.queued_at.ToDatetime(UTC)
+    return queued_at > now, queued_at + REHEARSAL_PRECEDENCE if job.is_rehearsal else queued_at
 
 
 def _concerns_backups(change: Change) -> bool:
@@ -150,17 +181,28 @@ def _finish(
         status.ClearField("started_at")
         status.ClearField("stopped_until")
         status.runs += 1
+        if job.is_rehearsal:
+            status.is_skipped = isinstance(outcome, NoRoom)
+            has_failed = isinstance(outcome, SwarmletError)
+            status.next_run.FromDatetime(now + (REHEARSAL_RETRY_DELAY if has_failed else REHEARSAL_PERIOD))
         if isinstance(outcome, SwarmletError):
             status.error = outcome.message[:ERROR_LENGTH_MAX]
             is_locked = isinstance(outcome, ResticError) and outcome.exit_code == LOCKED
             if is_locked or isinstance(outcome, TransientError):
                 queue_run(status, now + RETRY_DELAY)
             return
-        status.error, status.size_bytes = "", outcome.size_bytes
+        status.error, status.size_bytes, status.summary = "", outcome.size_bytes, outcome.summary
         status.volumes[:], status.repository = outcome.volumes, repository
         status.last_success.FromDatetime(started_at)
         if job.schedule.cron:
             status.due_at.FromDatetime(next_run(job.schedule, now))
+    if job.is_rehearsal:
+        return
+    if (tx.view.services.get(key) or pb.Service()).spec.backup.database:
+        with editing_status(tx, key + REHEARSAL) as status:
+            # A time further ahead is from a leader whose clock was wrong.
+            if not now < status.next_run.ToDatetime(UTC) <= now + REHEARSAL_PERIOD:
+                queue_run(status, now)
     # The state is never older than the data of its services.
     if successor := STATE if job.service else {STATE: PRUNE}.get(key):
         with editing_status(tx, successor) as status:

@@ -7,7 +7,7 @@ from copy import deepcopy
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import CLUSTER_JOBS, BackupJob, backup_jobs
+from swarmlet.api.backups.jobs import CLUSTER_JOBS, REHEARSAL, BackupJob, backup_jobs
 from swarmlet.api.jobs import next_run
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
 from swarmlet.manager.reconcile import Key, Plan, edit
@@ -89,6 +89,10 @@ def _forget_outcome(tx: Transaction, key: str, repository: str) -> None:
         if status.repository == repository:
             for field in ("repository", "last_success", "size_bytes", "volumes"):
                 status.ClearField(field)
+    if key not in CLUSTER_JOBS:
+        with editing_status(tx, key + REHEARSAL) as status:
+            for name in ("last_success", "summary", "next_run"):
+                status.ClearField(name)
 
 
 @edit
@@ -97,6 +101,7 @@ def _forget(tx: Transaction, service_id: str) -> None:
     if service is not None and not service.spec.HasField("backup"):
         with tx.edit(service) as changed:
             changed.ClearField("backup_status")
+            changed.ClearField("rehearsal_status")
 
 
 def _forget_cluster_jobs(tx: Transaction) -> None:

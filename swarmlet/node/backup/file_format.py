@@ -3,7 +3,7 @@
 `magic, header length u32, header (BackupHeader), payload, SHA-256 of everything before`. The payload is the
 state as the store encodes it, either plain or encrypted with AES-256-GCM. The key is derived from a
 passphrase with scrypt, or is the swarm's unlock key; magic and header are authenticated too. The checksum
-detects damage before the user is asked for a passphrase.
+detects damage before the user is asked for a passphrase. Scheduled backups are encrypted in `parts` instead.
 
 Used by the command line, and by the leader for scheduled backups.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from cryptography.exceptions import InvalidTag
@@ -22,9 +22,12 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.node.backup import parts
 
 MAGIC = b"SWBACK\x00\x01"
 FORMAT = 1
+PARTS_FORMAT = 2
+"""Of the file alone: the state in it has FORMAT."""
 SCRYPT_N = 1 << 16
 """Each guess at the passphrase costs 64 MiB and some tenths of a second."""
 SCRYPT_R = 8
@@ -51,6 +54,7 @@ class Sealed:
     source: str
     _before: bytes = field(repr=False)
     _payload: bytes = field(repr=False)
+    _is_in_parts: bool = False
 
     @property
     def is_encrypted(self) -> bool:
@@ -71,7 +75,10 @@ class Sealed:
             encryption = self.header.encryption
             key = unlock_key if self.needs_unlock_key else _key(passphrase or "", encryption)
             try:
-                state = AESGCM(key).decrypt(encryption.nonce, self._payload, self._before)
+                if self._is_in_parts:
+                    state = parts.decrypt(key, self._payload, self._before)
+                else:
+                    state = AESGCM(key).decrypt(encryption.nonce, self._payload, self._before)
             except InvalidTag:
                 raise InvalidArgument(f"wrong {what} for {self.source}") from None
         if len(state) != self.header.payload_bytes:
@@ -115,6 +122,23 @@ def encode(
     return body + hashlib.sha256(body).digest()
 
 
+def encode_parts(header: pb.BackupHeader, state: Sequence[bytes], passphrase: str) -> bytes:
+    """The content of a file whose unchanged parts are the same in each backup of the swarm."""
+    encryption = pb.BackupEncryption(
+        salt=hashlib.sha256(header.cluster_id.encode()).digest()[:_SALT_BYTES],
+        nonce=bytes(_NONCE_BYTES),
+        scrypt_n=SCRYPT_N // SCRYPT_LANES,
+        scrypt_r=SCRYPT_R,
+        scrypt_p=SCRYPT_P * SCRYPT_LANES,
+    )
+    sealed_header = pb.BackupHeader.FromString(header.SerializeToString())
+    sealed_header.MergeFrom(pb.BackupHeader(format=PARTS_FORMAT, encryption=encryption))
+    encoded = sealed_header.SerializeToString()
+    before = MAGIC + _LENGTH.pack(len(encoded)) + encoded
+    body = before + parts.encrypt(_key(passphrase, encryption), state, before)
+    return body + hashlib.sha256(body).digest()
+
+
 def decode(data: bytes, source: str) -> Sealed:
     """Parses a backup file. Raises InvalidArgument, naming `source`, for anything but a complete backup."""
     start = len(MAGIC) + _LENGTH.size
@@ -131,6 +155,8 @@ def decode(data: bytes, source: str) -> Sealed:
         header = pb.BackupHeader.FromString(body[start:end])
     except DecodeError:
         raise InvalidArgument(f"{source} has an unreadable header") from None
+    if is_in_parts := header.format == PARTS_FORMAT and header.HasField("encryption"):
+        header.format = FORMAT
     if header.format != FORMAT:
         raise InvalidArgument(
             f"{source} has format {header.format}, this version reads format {FORMAT}; restore it with "
@@ -138,7 +164,7 @@ def decode(data: bytes, source: str) -> Sealed:
         )
     if header.HasField("encryption"):
         _check_encryption(header.encryption, len(body) - end, source)
-    return Sealed(header, source, body[:end], body[end:])
+    return Sealed(header, source, body[:end], body[end:], is_in_parts)
 
 
 def restore_requests(first: pb.RestoreRequest, state: bytes) -> Iterator[pb.RestoreRequest]:

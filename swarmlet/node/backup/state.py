@@ -7,6 +7,8 @@ from datetime import datetime
 
 from swarmlet import __version__
 from swarmlet.api import pb
+from swarmlet.api.features import DATABASE_BACKUPS_LEVEL
+from swarmlet.node.backup import file_format
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store
 
@@ -15,6 +17,21 @@ BACKUP_FORMAT = 1
 
 async def current_state(store: Store, raft: RaftNode, now: datetime) -> tuple[pb.BackupHeader, bytes]:
     """The header and the encoded state, as of one raft index."""
+    header, parts = await _current_parts(store, raft, now)
+    return header, await asyncio.to_thread(b"".join, parts)
+
+
+async def sealed_state(store: Store, raft: RaftNode, now: datetime, passphrase: str) -> bytes:
+    """The file of a scheduled backup. While an older manager may have to read it, that of `system backup`."""
+    if store.view.feature_level < DATABASE_BACKUPS_LEVEL:
+        header, state = await current_state(store, raft, now)
+        return await asyncio.to_thread(file_format.encode, header, state, passphrase, is_memory_scarce=True)
+    return await asyncio.to_thread(
+        file_format.encode_parts, *await _current_parts(store, raft, now), passphrase
+    )
+
+
+async def _current_parts(store: Store, raft: RaftNode, now: datetime) -> tuple[pb.BackupHeader, list[bytes]]:
     core = raft.core
     # There is no await between the index and the copy.
     header = pb.BackupHeader(
@@ -28,6 +45,6 @@ async def current_state(store: Store, raft: RaftNode, now: datetime) -> tuple[pb
     )
     parts = store.snapshot()
     header.time.FromDatetime(now)
-    state = await asyncio.to_thread(b"".join, parts)
-    header.payload_bytes = len(state)
+    state = await asyncio.to_thread(list, parts)
+    header.payload_bytes = sum(map(len, state))
     return header, state

@@ -13,10 +13,12 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.volumes import VolumeKey
 from swarmlet.control.agents import TransientError
+from swarmlet.control.resources.dump_loader import Loaded
 from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
+from swarmlet.control.resources.volume_restores import NoRoom
 from swarmlet.dashboard.view_model import ViewModel
 from swarmlet.manager.backups.copies import check_readable, copies_of
-from swarmlet.manager.backups.runner import RETRY_DELAY, BackupRunner
+from swarmlet.manager.backups.runner import REHEARSAL_PERIOD, RETRY_DELAY, BackupRunner
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.store.backups import editing_status
@@ -208,7 +210,7 @@ class ScriptedRestic:
 
 
 @asynccontextmanager
-async def running(restic, service, *others):
+async def running(restic, service, *others, restores=None):
     secret = a_secret("backups", b"RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two")
     cluster = a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
     store = make_store(cluster, service, secret, a_host("one", "data"), *others)
@@ -216,7 +218,9 @@ async def running(restic, service, *others):
     async def state(passphrase):
         return b"state"
 
-    runner = asyncio.create_task(BackupRunner(store, restic, state, lambda: NOW).run())
+    runner = asyncio.create_task(
+        BackupRunner(store, restic, restores or ScriptedRestores(), state, lambda: NOW).run()
+    )
     try:
         yield store
     finally:
@@ -350,6 +354,73 @@ async def test_new_leader_repeats_an_interrupted_run():
     assert status.HasField("last_success")
 
 
+# ---- rehearsals
+
+
+class WithDump(ScriptedRestic):
+    async def snapshots(self, *_):
+        return [pb.BackupSnapshot(kind="dump", service="db")]
+
+
+class ScriptedRestores:
+    def __init__(self, outcome=None):
+        self.outcome = outcome
+
+    async def misplaced_data(self, _):
+        return []
+
+    async def rehearse(self, *_):
+        if isinstance(self.outcome, Exception):
+            raise self.outcome
+        return self.outcome
+
+
+async def service_after_its_jobs(service, outcome):
+    task = a_task(service, 1, pb.TASK_STATE_RUNNING, node_id="one")
+    async with running(WithDump(), service, task, restores=ScriptedRestores(outcome)) as store:
+
+        def is_idle():
+            status = store.view.services.get(service.id).rehearsal_status
+            is_due = status.HasField("queued_at") or status.HasField("started_at")
+            return store.view.cluster().backups.prune.runs and not is_due
+
+        await until(store, is_idle)
+        return store.view.services.get(service.id)
+
+
+@pytest.mark.parametrize(
+    ("policy", "due_in", "runs"),
+    [
+        ({"database": "postgres"}, None, 1),
+        ({"database": "postgres"}, REHEARSAL_PERIOD, 0),
+        ({"database": "postgres"}, timedelta(0), 1),
+        ({"database": "postgres"}, timedelta(days=400), 1),
+        ({"command": "dump"}, None, 0),
+    ],
+)
+async def test_database_is_rehearsed_after_its_first_backup_and_then_weekly(policy, due_in, runs):
+    service = queued(**policy)
+    if due_in is not None:
+        service.rehearsal_status.next_run.FromDatetime(NOW + due_in)
+
+    status = (await service_after_its_jobs(service, Loaded(tables=2, rows=5))).rehearsal_status
+
+    assert (status.runs, status.summary) == (runs, "tables: 2, rows: 5" if runs else "")
+    assert not runs or status.next_run.ToDatetime(UTC) == NOW + REHEARSAL_PERIOD
+
+
+@pytest.mark.parametrize(
+    ("outcome", "is_problem"),
+    [(FailedPrecondition("truncated"), True), (Loaded(tables=2), True), (NoRoom("full"), False)],
+)
+async def test_failed_rehearsal_is_a_problem_unless_no_node_had_room(outcome, is_problem):
+    service = await service_after_its_jobs(queued(database="mysql"), outcome)
+
+    assert service.rehearsal_status.error and not service.backup_status.error
+    expected = [("critical", "The rehearsal of the restore of db has failed")] if is_problem else []
+    assert problems(a_cluster(spec=pb.ClusterSpec(backup=CONFIG)), service) == expected
+
+
 # ---- the dashboard
 
 
@@ -371,6 +442,14 @@ def test_failed_and_overdue_jobs_are_problems():
 
     cluster.recovery.SetInParent()
     assert problems(cluster, service, hours=2) == []
+
+
+def test_data_without_a_backup_is_a_problem_in_a_swarm_with_a_repository():
+    service, cluster = a_database(), a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
+    service.spec.ClearField("backup")
+
+    assert problems(cluster, service) == [("warning", "db has data without a backup")]
+    assert problems(a_cluster(), service) == []
 
 
 def test_service_that_is_stopped_for_its_backup_is_no_problem_until_the_deadline():

@@ -137,6 +137,7 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
     ),
     ("--backup-command", "string", "Shell command whose output is backed up instead of the volumes"),
     ("--backup-cron", "string", 'When the data is backed up, as in a crontab ("0 3 * * *"), or "off"'),
+    ("--backup-database", "string", 'Back up a dump of this database ("postgres", "mariadb", "mysql")'),
     ("--backup-restore-command", "string", "Shell command that reads the output of --backup-command"),
     (
         "--backup-timeout",

@@ -71,6 +71,7 @@ _ROLLOUT = {
 }
 _BACKUP = {
     "backup_timezone": "time_zone",
+    "backup_database": "database",
     "backup_command": "command",
     "backup_restore_command": "restore_command",
     "backup_stop": "stop",
@@ -297,6 +298,11 @@ def set_backup(spec: pb.ServiceSpec, given: Given) -> None:
         spec.ClearField("backup")
     else:
         set_given(spec.backup, given, {"backup_cron": "cron"})
+    if given["backup_database"]:
+        for field in ("command", "restore_command", "stop"):
+            spec.backup.ClearField(field)
+    elif given["backup_command"] or given["backup_stop"]:
+        spec.backup.ClearField("database")
     set_given(spec.backup, given, _BACKUP)
 
 

@@ -17,7 +17,8 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import SHARED, is_moving, local_mounts, volume_argument, volume_names
+from swarmlet.api.backups.databases import dump_command
+from swarmlet.api.volumes import SHARED, is_moving, volume_argument, volume_names, written_volumes
 from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
@@ -34,6 +35,12 @@ from swarmlet.cli.wait.stalled import not_running
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0
+_NEXT_STEPS = """
+
+A dump is loaded by its service's image, and that of {} was in no registry. Do this next:
+  1. swarmlet compose up --detach     (or "swarmlet image push"): brings the image
+  2. this command again: loads the dump
+  3. swarmlet swarm resume"""
 
 
 class Settings(NamedTuple):
@@ -66,21 +73,27 @@ def recover(
     client = options.connect()
     if recovery.holds_tasks:
         _join(options, hosts, recovery, settings)
-    missing = lost_images(list_images(client))
+    images = list_images(client)
+    missing = lost_images(images)
     warn(missing, "WARNING: ")
-    missing += _restore_volumes(client, recovery, settings.at)
-    warn(
-        f"WARNING: the dump of {spec.name} is not loaded, as that service has no named local volume"
-        for spec in (service.spec for service in client.find(pb.Service))
-        if spec.backup.command and not local_mounts(spec.task_template)
-    )
+    specs = [service.spec for service in client.find(pb.Service)]
+    without_image = {name for each in images if not each.hostnames for name in each.services}
+    waiting = [spec for spec in specs if spec.name in without_image and dump_command(spec.backup)]
+    missing += _restore_volumes(client, recovery, settings.at, waiting)
+    missing += [
+        f"the dump of {spec.name} is not loaded, as that service has no named local volume: it may start "
+        f'empty. Get the dump with "swarmlet backup export {spec.name}" and load it, before you resume'
+        for spec in specs
+        if spec.backup.command and not written_volumes(spec.task_template)
+    ]
     if recovery.holds_tasks:
         _start_services(client, recovery)
     missing += _wait_for_services(client, settings.wait_timeout_seconds)
     warn(recovery.notes, "WARNING: change this in your own files too: ")
     warn([SCHEDULES_PAUSED])
     if missing:
-        raise CliError("\n- ".join(["The swarm is restored, except for:", *missing]))
+        steps = _NEXT_STEPS.format(", ".join(spec.name for spec in waiting)) if waiting else ""
+        raise CliError("\n- ".join(["The swarm is restored, except for:", *missing]) + steps)
     addresses = ", ".join(sorted(node.status.addr for node in client.find(pb.Node)))
     click.echo(f"The swarm is restored, and its services run. Its nodes' addresses are now {addresses}.")
 
@@ -155,8 +168,10 @@ def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, 
         warn(['WARNING: the network has the problems above; see "swarmlet network diagnose"'])
 
 
-def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None) -> list[str]:
-    """Restores the volumes.
+def _restore_volumes(
+    client: Client, recovery: pb.Recovery, at: datetime | None, waiting: Sequence[pb.ServiceSpec]
+) -> list[str]:
+    """Restores the volumes, except the claimed ones of the services that are `waiting` for their image.
 
     Returns what could not be restored. Raises CliError if that must keep all services from starting.
     """
@@ -175,14 +190,14 @@ def _restore_volumes(client: Client, recovery: pb.Recovery, at: datetime | None)
         lambda: "a volume is still being moved" * any(map(is_moving, _lost_claims(client))),
         _MOVE_TIMEOUT_SECONDS,
     )
-    restored: set[tuple[str, int]] = set()
+    skipped = {(name, SHARED) for spec in waiting for name in written_volumes(spec.task_template)}
     for spec in (claim.spec for claim in _lost_claims(client)):
-        if (spec.name, spec.replica) in restored:
+        if (spec.name, spec.replica) in skipped:
             continue
         volume = volume_argument(spec)
         try:
             result = restore_volume(client, _request(spec, at))
-            restored |= {(name, SHARED) for name in result.volumes if name != spec.name}
+            skipped |= {(name, SHARED) for name in result.volumes if name != spec.name}
         except CliError as error:
             reason = str(error).removeprefix("Error response from daemon: ").rstrip(".")
             if isinstance(error, NotFound):
@@ -221,8 +236,11 @@ def _start_services(client: Client, recovery: pb.Recovery) -> None:
 def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
     """Waits for all services that have their volumes and images. Returns those that do not run, and why."""
     click.echo("Waiting for the services to start", err=True)
-    lost = {claim.spec.name for claim in _lost_claims(client)}
+    claims = _lost_claims(client)
+    lost = {claim.spec.name for claim in claims}
     without_image = {name for each in list_images(client) if not each.hostnames for name in each.services}
+    # A task names a volume without a name only once it has a node.
+    cannot_start = without_image | {claim.owner.service for claim in claims}
     deadline = time.monotonic() + timeout_seconds
     shown: set[str] = set()
     while True:
@@ -233,7 +251,7 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
         lack_volumes = all(
             task is not None and task.status.err != TASKS_HELD and lost.intersection(volume_names(task))
             for name, task in stalled
-            if name not in without_image
+            if name not in cannot_start
         )
         if lack_volumes or time.monotonic() > deadline:
             return reasons

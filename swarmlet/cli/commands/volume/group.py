@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +32,7 @@ _HEADERS = {
     "Claim": "CLAIM",
     "Services": "SERVICES",
     "Copy": "COPY",
+    "Backup": "BACKUP",
 }
 
 _complete = names("volumes")
@@ -64,6 +66,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
         volumes and not options.stale and (template in (None, "table", "json") or "Size" in str(template))
     )
     sizes = _sizes(client) if is_counted else {}
+    backups = _backups(client.find(pb.Service), volumes)
     rows = [
         {
             "Name": each.name,
@@ -72,10 +75,23 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             "Claim": _claim(each),
             "Services": _services(each),
             "Copy": "superseded" if each.HasField("superseded") else "current" if each.is_current else "",
+            "Backup": "" if each.HasField("superseded") else backups.get(each.name, ""),
         }
         for each in volumes
     ]
     write_rows(rows, _HEADERS, template=template)
+
+
+def _backups(services: Sequence[pb.Service], volumes: Sequence[pb.Volume]) -> dict[str, str]:
+    """Returns, by volume name, the state of its backup, or "none" if it needs one and has none."""
+    from swarmlet.api.backups.coverage import saved_volumes, unsaved_volumes
+    from swarmlet.api.backups.jobs import service_job
+
+    states = {name: "none" for names in unsaved_volumes(services, volumes).values() for name in names}
+    for service in (each for each in services if each.spec.HasField("backup")):
+        names = {*saved_volumes(service), *service.backup_status.volumes} - states.keys()
+        states |= dict.fromkeys(names, service_job(service).state(datetime.now(UTC)))
+    return states
 
 
 def _sizes(client: Client) -> dict[tuple[str, str], int]:

@@ -47,14 +47,19 @@ def node_flag(text: str) -> Flags:
 @click.pass_obj
 def export(options: GlobalOptions, args: tuple[str, ...], node: str, output: str | None) -> None:
     """Export a volume's files as a tar archive"""
+    write_export(options, "ExportVolume", pb.ExportVolumeRequest(name=args[0], node=node), output or "-")
+
+
+def write_export(
+    options: GlobalOptions, rpc: str, request: pb.ExportVolumeRequest | pb.ExportDumpRequest, output: str
+) -> None:
+    """Writes the data that the rpc streams to a file, or to standard output. Raises CliError."""
     from swarmlet.cli.output.files import check_output, output_file
 
-    output = output or "-"
     check_output(output, overwrite=True)
     client = options.connect()
-    request = pb.ExportVolumeRequest(name=args[0], node=node)
     has_begun = is_done = False
-    responses = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: not has_begun)
+    responses = client.stream(getattr(client.control, rpc), lambda: request, may_repeat=lambda: not has_begun)
     with output_file(output, overwrite=True) as file:
         for response in responses:
             has_begun, is_done = True, response.is_done

@@ -16,9 +16,11 @@ STACK = """
 services:
   db:
     image: postgres
+    volumes: ["data:/data"]
     x-swarmlet:
       backup:
         {cron: "0 3 * * *", timezone: Europe/Berlin, command: dump $$DB, restore_command: load, timeout: 1h}
+volumes: {data: {}}
 """
 
 
@@ -90,6 +92,10 @@ def test_backups_need_a_repository(run):
         (f"{CREATE} {DAILY} --backup-timeout 1ms", "between a second and 7 days"),
         (f"{CREATE} {DAILY} --backup-stop --mode replicated-job", "a job has no lasting task"),
         (f"service create --detach {DAILY}", "no named local volume"),
+        (f"{CREATE} {DAILY} --backup-database oracle", "must be one of postgres, mariadb, mysql"),
+        (f"{CREATE} {DAILY} --backup-database mysql --backup-command dump", "has its own commands"),
+        (f"service create --detach {DAILY} --backup-database mysql", "could be restored into"),
+        (f"service create --detach {DAILY} --backup-command a --backup-restore-command b", "restored into"),
         (f"{CREATE} --secret backups", "must not reach workers"),
     ],
 )
@@ -137,3 +143,39 @@ def test_all_services_are_queued_however_many(cluster, run, repository):
     run("backup now --detach")
 
     assert all(service.backup_status.HasField("queued_at") for service in cluster.view.services)
+
+
+def test_database_replaces_own_commands_and_is_rehearsed_on_request(cluster, run, repository):
+    run(f"{CREATE} {DAILY} --backup-command dump --backup-restore-command load postgres")
+
+    run("service update --detach --backup-database postgres db")
+    run("backup verify --detach")
+
+    service = cluster.service("db")
+    assert service.spec.backup == pb.BackupPolicy(cron="0 3 * * *", database="postgres")
+    assert service.rehearsal_status.HasField("queued_at") and not service.backup_status.HasField("queued_at")
+    assert "db postgres never" in run("backup ls --format '{{.Name}} {{.Method}} {{.LastRestored}}'")
+
+
+@pytest.mark.parametrize("command", ["backup ls", "backup now --detach"])
+def test_data_without_a_backup_is_named_until_it_has_one_or_needs_none(run, repository, command):
+    run(f"{CREATE} --mount source=cache,target=/cache postgres")
+    assert "no backup of the volumes cache, data of db" in run(command)
+
+    run("service update --detach --label-add swarmlet.no-backup=/cache/ db")
+    assert "no backup of the volume data of db" in run(command)
+
+    run(f"{CREATE.replace('db', 'saver')},readonly {DAILY} busybox")
+    assert "no backup" not in run(command)
+
+
+@pytest.mark.parametrize("value", ['"correct horse"  # noted', "horse # noted", '"a" # "b"', " # none yet"])
+def test_comment_after_a_credential_is_refused(run, repository, value):
+    output = run("secret update backups -", stdin=SECRET.replace("one", value), fails=True)
+
+    assert "line 1 has a comment" in output and "horse" not in output
+
+
+@pytest.mark.parametrize("value", ["a#b", "'a # b'", """'"correct horse"  # noted'"""])
+def test_number_sign_may_be_part_of_a_password(run, repository, value):
+    run("secret update backups -", stdin=SECRET.replace("one", value))
