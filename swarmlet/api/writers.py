@@ -5,8 +5,6 @@ With `single_writer` that is refused. Without the setting it gets a warning; set
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from swarmlet.api import pb
 from swarmlet.api.volumes import describe_volumes, written_volumes
 
@@ -61,18 +59,10 @@ def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
     )
 
 
-def other_writer_warning(spec: pb.ServiceSpec, other: pb.ServiceSpec, names: Collection[str]) -> str:
-    """Returns a warning if one of two services that write to these volumes is a single writer."""
-    single, second = (other, spec) if other.task_template.placement.single_writer else (spec, other)
-    placement = second.task_template.placement
-    is_intended = placement.HasField("single_writer") and not placement.single_writer
-    if is_intended or not single.task_template.placement.single_writer:
-        return ""
-    return (
-        f"service {second.name} also writes to the local {describe_volumes(names)}, {_RISK}: its single "
-        f"writer is {single.name}. Mount it read-only, or say with --single-writer=false on {second.name} "
-        "that this is intended"
-    )
+def allows_writers(spec: pb.ServiceSpec) -> bool:
+    """Whether the service says that several writers are intended."""
+    placement = spec.task_template.placement
+    return placement.HasField("single_writer") and not placement.single_writer
 
 
 def rerun_refusal(spec: pb.ServiceSpec) -> str:

@@ -182,10 +182,10 @@ class Client:
         found: Sequence[Object] = getattr(response, f"{name.lower()}s")
         return found
 
-    def create(self, spec: Message) -> Any:
+    def create(self, spec: Message, **fields: bool) -> Any:
         """Creates what a spec describes, and returns the answer. Raises CliError."""
         name = spec.DESCRIPTOR.name.removesuffix("Spec")
-        return self._send_request(self.write, f"Create{name}", spec=spec)
+        return self._send_request(self.write, f"Create{name}", spec=spec, **fields)
 
     def update(
         self,

@@ -36,7 +36,7 @@ def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
     from swarmlet.cli.output.formatting import echo_rendered
     from swarmlet.cli.output.terminal import one_line
     from swarmlet.cli.requests import warn
-    from swarmlet.stack.report import as_json, as_text
+    from swarmlet.stack.report import as_json, as_text, warnings_of
 
     template = given["template"]
     if template == "json":
@@ -45,6 +45,6 @@ def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
         echo_rendered(Template(template).render(as_json(preview)), template)
     else:
         click.echo("\n".join(one_line(line.expandtabs(4)) for line in as_text(preview)))
-    warn(preview.warnings)
+    warn(warnings_of(preview))
     if given["exit_code"] and preview.changes:
         raise click.exceptions.Exit(CHANGED)

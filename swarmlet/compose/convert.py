@@ -51,6 +51,8 @@ class Stack:
     inactive: Set[str] = frozenset()
     """The names of services that the files have, but that are neither deployed nor pruned now."""
     outside_values: OutsideValues = field(default_factory=OutsideValues, compare=False)
+    is_project: bool = False
+    """Whether `compose up` has made it."""
 
 
 def convert(project: Project, stack: str) -> Stack:

@@ -163,6 +163,7 @@ class ControlInterface:
     update_service = _write(pb.UpdateServiceRequest, pb.UpdateServiceResponse)
     remove_service = _write(pb.RemoveServiceRequest, pb.RemoveServiceResponse)
     preview_services = _read(pb.PreviewServicesRequest, pb.PreviewServicesResponse)
+    preview_losses = _read(pb.PreviewLossesRequest, pb.PreviewLossesResponse)
     resolve_images = _read(pb.ResolveImagesRequest, pb.ResolveImagesResponse)
     list_revisions = _read(pb.ListRevisionsRequest, pb.ListRevisionsResponse)
 

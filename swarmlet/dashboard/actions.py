@@ -20,6 +20,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.losses import describe_loss
 from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.resources.access import require_operator
@@ -28,6 +29,8 @@ from swarmlet.dashboard.dependencies import until_ended
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
+from swarmlet.stack.losses import read_losses
+from swarmlet.stack.rollback import rollback_target
 
 _ATTEMPTS: Final = 5
 """How often a change is tried while it conflicts with others."""
@@ -49,6 +52,17 @@ class ActionRequest:
     body: dict[str, Any]
     worker: Worker
 
+    async def check_losses(self, **change: Any) -> None:
+        """Raises _Unconfirmed if the page wants to show first what the change would lose."""
+        if self.body.get("askFirst") is True:
+            losses = await read_losses(partial(send_request, self.control), **change)
+            if losses:
+                raise _Unconfirmed(*map(describe_loss, losses))
+
+
+class _Unconfirmed(Exception):
+    """Nothing was changed. The arguments are the losses."""
+
 
 Action = Callable[[ActionRequest], Awaitable[Warnings]]
 
@@ -56,7 +70,8 @@ Action = Callable[[ActionRequest], Awaitable[Warnings]]
 async def act(request: web.Request) -> web.Response:
     """Carries out the action in the body; the answer has its warnings.
 
-    It is done to the end even if the page is closed meanwhile.
+    It is done to the end even if the page is closed meanwhile. With "askFirst", an action that would lose
+    something is not carried out, and the answer has the losses.
     """
     access, control = await access_of(request), await control_of(request)
     body, parts = await body_of(request, access), request.app[PARTS]
@@ -68,18 +83,22 @@ async def act(request: web.Request) -> web.Response:
     logger.info("the dashboard was used")
 
     warnings: Warnings = []
+    answer = {"warnings": warnings}
 
     async def execute() -> None:
         try:
             # Some actions begin with a registry, which control does not see.
             require_operator(access)
             warnings.extend(await action(ActionRequest(parts.node, control, body, parts.worker)))
+        except _Unconfirmed as unconfirmed:
+            logger.info("the dashboard's change waits for a confirmation")
+            answer["losses"] = list(unconfirmed.args)
         except SwarmletError as error:
             logger.info("the dashboard's change was refused", reason=error.message)
             raise
 
     await parts.at_work.run_shielded(execute())
-    return web.json_response({"warnings": warnings})
+    return web.json_response(answer)
 
 
 def _noted(body: Mapping[str, Any]) -> str:
@@ -109,6 +128,15 @@ async def _changed(
         )
         service = found.service
         edit(service.spec)
+        spec: pb.ServiceSpec | None = service.spec
+        if "rollback" in request:
+            number, revisions = request.get("revision"), []
+            if number is not None:
+                revisions += (
+                    await send_request(requested.control, "list_revisions", reference=service.id)
+                ).revisions
+            spec, _ = rollback_target(service, revisions, number)
+        await requested.check_losses(specs=[] if spec is None else [spec], is_rollback="rollback" in request)
         return await requested.control.update_service(
             pb.UpdateServiceRequest(
                 service_id=service.id, version=service.version.index, spec=service.spec, **request
@@ -196,6 +224,7 @@ async def _update_node(requested: ActionRequest) -> Warnings:
             node.spec.availability = availabilities[availability]
         if role:
             node.spec.role = roles[role]
+        await requested.check_losses(nodes=[node])
         return await requested.control.update_node(
             pb.UpdateNodeRequest(node_id=node.id, version=node.version.index, spec=node.spec)
         )
@@ -209,9 +238,10 @@ async def _update_node(requested: ActionRequest) -> Warnings:
 def _removing(kind: str) -> Action:
     async def remove(requested: ActionRequest) -> Warnings:
         force = {"force": True} if kind == "node" and requested.body.get("force") is True else {}
-        await send_request(
-            requested.control, f"remove_{kind}", **{f"{kind}_id": text_in(requested.body, "id")}, **force
-        )
+        object_id = text_in(requested.body, "id")
+        if kind in ("service", "node"):
+            await requested.check_losses(**{f"removed_{kind}_ids": [object_id]})
+        await send_request(requested.control, f"remove_{kind}", **{f"{kind}_id": object_id}, **force)
         return []
 
     return remove
@@ -227,6 +257,7 @@ async def _remove_stack(requested: ActionRequest) -> Warnings:
     }
     if not any(found.values()):
         raise NotFound(f"nothing found in stack: {stack}")
+    await requested.check_losses(removed_service_ids=[service.id for service in found["service"]])
     warnings = []
     for kind, objects in found.items():
         if kind == "network" and objects and found["service"]:

@@ -20,7 +20,18 @@ from swarmlet.dashboard.rows import Row
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
-_KINDS: Final = ("majority", "node", "manager", "disk", "volume", "service", "image", "certificate", "backup")
+_KINDS: Final = (
+    "majority",
+    "node",
+    "manager",
+    "disk",
+    "volume",
+    "route",
+    "service",
+    "image",
+    "certificate",
+    "backup",
+)
 """In the order in which problems of one severity are listed."""
 
 START_SECONDS: Final = 30.0
@@ -218,6 +229,20 @@ def service_problem(
         title = f"The last update of {name} failed and was rolled back"
         return problem(WARNING, title, update["completed"], failure)
     return None
+
+
+def opened_path_problem(service: Row) -> Problem | None:
+    """Returns the problem of an automatic rollback that has taken access rules away."""
+    update = service["update"]
+    if not update["opened"]:
+        return None
+    title = f"The rollback of {service['name']} has opened a path to everybody"
+    advice = (
+        'Deploy a version that works, or give the route its rules with "swarmlet service update --route-add".'
+    )
+    return Problem(
+        CRITICAL, "route", service["id"], title, "\n".join(update["opened"]), update["started"], advice
+    )
 
 
 def _failure(image: str, reason: str) -> str:

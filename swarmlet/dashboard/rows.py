@@ -89,6 +89,7 @@ def service_row(service: pb.Service) -> Row:
             "completed": seconds(update.completed_at),
             "output": update.output,
             "failure": update.failure,
+            "opened": list(update.opened_paths),
             "failedImage": update.failed_image,
             "stage": _STAGES.get(service.gate.stage, ""),
         },

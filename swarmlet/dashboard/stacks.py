@@ -11,6 +11,7 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.losses import describe_loss
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
@@ -23,9 +24,10 @@ from swarmlet.dashboard.rows import Row
 from swarmlet.dashboard.worker import Worker
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import configs_in_use, plan_edit
+from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.preview import Change, preview_plan
-from swarmlet.stack.report import describe_tasks, describe_unplaced, headline, shown_settings
+from swarmlet.stack.report import describe_tasks, describe_unplaced, headline, shown_settings, warnings_of
 from swarmlet.stack.state import State, read_state
 from swarmlet.util.diff import difference
 
@@ -60,7 +62,7 @@ async def preview(request: web.Request) -> web.Response:
         {
             "changes": [headline(change) for change in found.changes],
             "plan": [_change_row(change) for change in found.changes],
-            "warnings": [*warnings, *found.warnings],
+            "warnings": [*warnings, *warnings_of(found)],
             "difference": lines,
         }
     )
@@ -72,6 +74,7 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     Raises SwarmletError: before any change, unless a dependency does not come up.
     """
     plan, _, warnings = await _plan(body, node, worker)
+    warnings += map(describe_loss, await losses_of_plan(partial(send_request, control), plan))
     async with PageProgress(control, plan.stack.name) as progress:
         progress.warnings += warnings
         deployment = Deployment(plan, partial(send_request, control), progress, is_edit=True)

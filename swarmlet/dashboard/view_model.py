@@ -185,6 +185,7 @@ class ViewModel:
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *disks,
                 *volumes,
+                *filter(None, map(problems.opened_path_problem, services)),
                 *image_problems(services, self._rows["followed_tag"].values()),
                 *self._backups.problems(now),
                 *filter(None, certificates),

@@ -17,6 +17,7 @@ from swarmlet.api.writers import rollback_refusal
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
+from swarmlet.control.resources.revisions import with_present_backup
 from swarmlet.control.resources.services import check_level, updated_spec
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
@@ -82,7 +83,7 @@ def checked_update(
     if is_rollback:
         if refusal := rollback_refusal(current.spec, requested):
             raise FailedPrecondition(refusal)
-        spec = deepcopy(requested)
+        spec = with_present_backup(requested, current.spec)
         resolve_networks(view, spec)
         check_allowed(view, spec)
     else:

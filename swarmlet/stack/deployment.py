@@ -51,7 +51,10 @@ class Progress(Protocol):
 
 
 class Deployment:
-    """`is_edit`: the plan is `plan_edit`'s, so changes that others make to a service meanwhile are kept."""
+    """The caller shows `losses_of_plan` first.
+
+    `is_edit`: the plan is `plan_edit`'s, so changes that others make to a service meanwhile are kept.
+    """
 
     def __init__(self, plan: Plan, cluster: Cluster, progress: Progress, *, is_edit: bool = False) -> None:
         self._plan = plan
@@ -199,7 +202,7 @@ class Deployment:
             spec.endpoint_spec.routes.extend(routes)
         warnings: Sequence[str] = ()
         if service is None:
-            response = await self._create("service", spec, moving_routes=self._moving)
+            response = await self._create("service", spec, moving_routes=self._moving, losses_shown=True)
             service = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
             warnings = response.warnings
         else:
@@ -232,6 +235,7 @@ class Deployment:
                 version=version,
                 spec=requested,
                 moving_routes=self._moving,
+                losses_shown=True,
             )
 
         for _ in range(_ATTEMPTS - 1):

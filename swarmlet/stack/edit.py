@@ -59,6 +59,7 @@ def plan_edit(
     touched = replace(
         after,
         services=services,
+        inactive={spec.name for key, spec in after.services.items() if key not in services},
         # The file does not have all settings of existing networks, so it is not compared with them.
         networks=[n for n in after.networks if n.name in attached and n.name not in state.networks],
         external_networks=[name for name in after.external_networks if name in attached],

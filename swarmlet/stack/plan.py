@@ -152,7 +152,7 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
         other_users=other_users,
         untouched={key: state.services[name] for key, name in left_out.items()},
         ids=ids,
-        warnings=[*_kept_networks(stack, state), *_early_data(state, payloads), *_replaced_mounts(services)],
+        warnings=[*_kept_networks(stack, state), *_early_data(state, payloads), *_scaled_down(services)],
         moves=moves,
     )
 
@@ -256,36 +256,13 @@ def _early_data(state: State, payloads: Sequence[PayloadChange]) -> Iterator[str
         )
 
 
-def _replaced_mounts(services: Sequence[ServiceChange]) -> Iterator[str]:
-    """Warnings where a path of the node and a volume or config take each other's place.
-
-    `stack deploy` and `compose up` do that to each other's stacks, although the file is the same.
-    """
+def _scaled_down(services: Sequence[ServiceChange]) -> Iterator[str]:
+    """Warnings for services that get fewer replicas: somebody may have scaled them up for load."""
     for change in services:
-        if change.current is None:
-            continue
-        name = change.spec.name
-        before, after = (spec.task_template.container_spec for spec in (change.current.spec, change.spec))
-        written = {mount.target: mount for mount in before.mounts if mount.source and not mount.read_only}
-        configs = {config.file.name for config in before.configs}
-        for mount in after.mounts:
-            old = written.get(mount.target, mount)
-            if {old.type, mount.type} == {pb.MOUNT_TYPE_BIND, pb.MOUNT_TYPE_VOLUME}:
-                yield (
-                    f"service {name} gets {_storage(mount)} at {mount.target}, WITHOUT the data in "
-                    f'{_storage(old)}: "swarmlet service rollback {name}" returns to that'
-                )
-            elif mount.type == pb.MOUNT_TYPE_BIND and mount.target in configs:
-                yield (
-                    f"service {name} gets {_storage(mount)} at {mount.target}, in place of files that "
-                    'were sent to the nodes: "swarmlet compose up" sends those of a project'
-                )
-
-
-def _storage(mount: pb.Mount) -> str:
-    if mount.type == pb.MOUNT_TYPE_BIND:
-        return f"the node's path {mount.source}"
-    return f"volume {mount.source}" if mount.source else "a volume without a name"
+        if change.current is not None:
+            before, after = (s.mode.replicated.replicas for s in (change.current.spec, change.requested))
+            if after < before:
+                yield f"service {change.spec.name} is scaled down from {before} to {after}, as in the file"
 
 
 def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpec:

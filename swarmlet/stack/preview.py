@@ -19,6 +19,7 @@ from swarmlet.compose.up.mounts import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.stack.checks import checked_update
+from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.plan import PayloadChange, Plan, is_paused
 from swarmlet.stack.redaction import Redaction
 from swarmlet.stack.state import Cluster, State, read_service_state
@@ -54,6 +55,7 @@ class Change:
 class Preview:
     changes: list[Change]
     warnings: list[str]
+    losses: Sequence[pb.Loss] = ()
 
 
 @dataclass(frozen=True)
@@ -79,6 +81,7 @@ async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
     ]
     preview.warnings[:0] = plan.warnings
     _redact(preview.changes, Redaction(plan))
+    preview.losses = await losses_of_plan(cluster, plan)
     return preview
 
 
@@ -88,7 +91,7 @@ async def preview_update(cluster: Cluster, current: pb.Service, requested: pb.Se
     Raises SwarmletError, also for what the update would be refused with.
     """
     state = await read_service_state(cluster, current, requested)
-    return await _of_services(cluster, [_Target(current, checked_update(state, current, requested))], state)
+    return await _of_one(cluster, _Target(current, checked_update(state, current, requested)), state)
 
 
 async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
@@ -104,7 +107,14 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
         for attachment in gone:
             attachment.target = names.get(attachment.target, attachment.target)
     spec = checked_update(state, current, previous, is_rollback=True)
-    return await _of_services(cluster, [_Target(current, spec, is_rollback=True)], state)
+    return await _of_one(cluster, _Target(current, spec, is_rollback=True), state)
+
+
+async def _of_one(cluster: Cluster, target: _Target, state: State) -> Preview:
+    preview = await _of_services(cluster, [target], state)
+    return replace(
+        preview, losses=await read_losses(cluster, specs=[target.spec], is_rollback=target.is_rollback)
+    )
 
 
 # ---- secrets and configs
@@ -222,7 +232,7 @@ async def _ask_manager(
     removed = [target.current.id for target in targets if target.spec is None and target.current is not None]
     try:
         response = await cluster(
-            "preview_services", specs=specs, removed_service_ids=removed, networks=networks
+            "preview_services", specs=specs, removed_service_ids=removed, networks=networks, losses_shown=True
         )
     except FailedPrecondition as error:
         if not error.message.endswith(TOO_OLD):

@@ -6,6 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.losses import describe_loss
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.control.difference import Difference
 from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Change, Preview
@@ -34,8 +37,17 @@ def as_json(preview: Preview) -> dict[str, Any]:
     return {
         "Changed": bool(preview.changes),
         "Changes": [_change(change) for change in preview.changes],
-        "Warnings": preview.warnings,
+        "Warnings": warnings_of(preview),
+        "Losses": [
+            {"Kind": word_of(pb.LossKind, loss.kind), "Service": loss.service, "Text": describe_loss(loss)}
+            for loss in preview.losses
+        ],
     }
+
+
+def warnings_of(preview: Preview) -> list[str]:
+    """The losses, and then the other warnings."""
+    return [*map(describe_loss, preview.losses), *preview.warnings]
 
 
 def headline(change: Change) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.router import ROUTER_NAME
-from swarmlet.api.routes.spec import route_name, target_ports
+from swarmlet.api.routes.spec import route_name, target_ports, wildcard_of
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
 
@@ -28,6 +28,16 @@ def all_routes(view: Tables) -> list[ServiceRoute]:
 def routed_hosts(view: Tables) -> list[str]:
     """The names that have a route, sorted; in lower case and ASCII."""
     return sorted(view.services.index_keys("route_host"))
+
+
+def route_for(host: str, path: str, by_name: Mapping[str, pb.Route]) -> pb.Route | None:
+    """Returns the route that a request takes: that with the longest path, or else a wildcard's."""
+    segments = path.split("/")
+    paths = ["/".join(segments[:length]) for length in range(len(segments), 0, -1)]
+    if not any(route.host == host for route in by_name.values()):
+        host = wildcard_of(host)
+    names = (host + each for each in paths)
+    return next(filter(None, map(by_name.get, names)), None)
 
 
 def changes_routes(change: Change) -> bool:

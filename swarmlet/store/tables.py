@@ -6,7 +6,6 @@ consistent copy of a table for a snapshot is a shallow copy.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count
 from typing import Any, Generic, TypeVar
@@ -17,6 +16,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.routes.spec import password_secrets, route_name
+from swarmlet.api.storage import is_data_path
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.volumes import has_mounts, is_moving, volume_names
 from swarmlet.registry.reference import followed_tag
@@ -58,9 +58,6 @@ KINDS: dict[type[StoredObject], str] = {
     type(getattr(pb.StoreObject(), name)): name for name in pb.StoreObject.DESCRIPTOR.fields_by_name
 }
 """Their names, which are also the fields of a `StoreObject`."""
-
-_OF_THE_HOST = re.compile(r"/|/(dev|etc|proc|run|sys|tmp|var/run)(/.*)?|.*\.sock")
-"""Directories and sockets of the host, such as the engine's: no task's data, so many tasks may use them."""
 
 _revisions = count(1)
 """One counter for all tables, so that no two of them ever have the same revision."""
@@ -422,7 +419,7 @@ def data_of(task: pb.Task) -> frozenset[str]:
     if not has_mounts(task):
         return frozenset()
     directories = _written_by(task, pb.MOUNT_TYPE_BIND)
-    return volumes_of(task).union(path for path in directories if not _OF_THE_HOST.fullmatch(path))
+    return volumes_of(task).union(path for path in directories if is_data_path(path))
 
 
 def _written_by(task: pb.Task, kind: pb.MountType.ValueType) -> Iterator[str]:

@@ -13,10 +13,11 @@ from swarmlet.api import pb
 from swarmlet.api.backups import layout
 from swarmlet.api.volumes import is_moving
 from swarmlet.control.resources.restic import Restic, ResticError
+from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT
 from tests.sim.restoredworld import Backup, RestoredWorld, back_up
 from tests.sim.schedule import Step
 from tests.sim.shop import STACK, VOLUME, Release, ShopEngine
-from tests.sim.stack_operator import SETTLE_SECONDS, STEADY_TIMEOUT_SECONDS, WAIT_TIMEOUT, StackOperator
+from tests.sim.stack_operator import STEADY_TIMEOUT_SECONDS, StackOperator
 from tests.sim.terminal import Result
 from tests.sim.volumes import COPY_SECONDS, Copy, VolumeChecker
 

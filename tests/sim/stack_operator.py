@@ -12,19 +12,16 @@ from typing import Any, cast
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.revision import Revision, is_unseen
-from tests.sim.clusterruns import make_fault
-from tests.sim.clusterworld import RESTART_SECONDS, ClusterWorld
+from tests.sim.clusterworld import ClusterWorld
 from tests.sim.deployment_invariants import DeploymentChecker, key_of
 from tests.sim.final_checks import differences
+from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
 from tests.sim.schedule import Step
 from tests.sim.shop import FOLLOW_SECONDS, FOLLOWED, SECRET, STACK, Builds, Release, Shop, ShopEngine
-from tests.sim.terminal import Result, Terminal
+from tests.sim.terminal import Result
 
 STEADY_TIMEOUT_SECONDS = 8.0
 """How long the operator waits for a steady swarm: one with a crashing image never is."""
-SETTLE_SECONDS = 90.0
-COMMAND_TIMEOUT_SECONDS = 900.0
-WAIT_TIMEOUT = ("--wait-timeout", "20s")
 _ENDED = (0, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 _ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
@@ -40,27 +37,19 @@ class _Before:
     """By key, of the services whose tasks all ran one release."""
 
 
-class StackOperator:
-    """Each step of a schedule is the method of its name."""
-
+class StackOperator(Operator):
     def __init__(self, world: ClusterWorld, directory: Path, rng: random.Random) -> None:
-        self._directory = directory
-        self._rng = rng
+        super().__init__(world, directory, rng)
         self._builds = builds = Builds(world.registry)
         self._shop = Shop(builds.push("app", "good"), builds.push("db", "good"))
         self._edits = 0
-        self._faults: list[asyncio.TimerHandle] = []
-        self._faults_end = 0.0
         self._before: _Before
         self._watching = ExitStack()
-        self.story: list[str] = []
         self.checker = DeploymentChecker(builds, self._tell)
         self._attach(world)
 
     def _attach(self, world: ClusterWorld) -> None:
-        self.world = world
-        self._view = world.invariants.truth.view
-        self._terminal = Terminal(world, self._directory)
+        self._enter(world)
         self._previous: dict[str, tuple[int, Release]] = {}
         """By key: a version of the spec, and the release that served before the command that made it."""
         self._watching.enter_context(self.checker.watching(world))
@@ -84,8 +73,7 @@ class StackOperator:
         if not args.pop("at_once", False):
             await world.until(self._is_steady, STEADY_TIMEOUT_SECONDS, poll_seconds=0.25)
         self._before = _Before(self._is_steady(), world.calm_since, self.checker.followed, self._served())
-        for fault in faults:
-            self._faults.append(world.loop.call_later(fault.args["delay"], self._break, fault))
+        self._begin_faults(faults)
         await getattr(self, step.act)(**args)
         if self.world is world and self._before.followed == self.checker.followed:
             self._remember_previous()
@@ -209,40 +197,9 @@ class StackOperator:
             if service.id and self.checker.release_of(service.spec) != release:
                 self._previous[key] = (service.spec_version.index, release)
 
-    async def _end_faults(self) -> None:
-        """Begins no more of them, and returns once all nodes have recovered."""
-        for fault in self._faults:
-            fault.cancel()
-        await asyncio.sleep(max(0.0, self._faults_end - self.world.time()))
-        # A daemon whose disk has failed ends later, which the world counts as a fault without an end.
-        self.world.heal()
-        if not await self.world.until(self._are_nodes_up, SETTLE_SECONDS, poll_seconds=0.5):
-            self.world.invariants.violation("the nodes have not recovered from their faults")
-
     async def _repair(self) -> None:
         """Undoes what would keep tasks from running."""
         await self._activate_nodes()
-
-    async def _activate_nodes(self) -> None:
-        for node in list(self._view.nodes):
-            if node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
-                await self._run("node", "update", "--availability", "active", node.id)
-
-    async def _run(self, *words: str) -> Result:
-        world = self.world
-        host = self._rng.choice([manager.address for manager in world.managers()] or world.manager_names)
-        self._tell(f"{self._view.hostname(host)}$ swarmlet {' '.join(words)}")
-        try:
-            result = await asyncio.wait_for(self._terminal.run(host, words), COMMAND_TIMEOUT_SECONDS)
-        except TimeoutError:
-            world.invariants.violation(f"the command does not end ({' '.join(words[:2])})")
-            return Result(1, "", "")
-        output = _summary(result.stdout) if "json" in words and not result.status else result.stdout
-        for line in [*output.splitlines(), *result.stderr.splitlines(), f"status {result.status}"]:
-            self._tell(f"  | {line}")
-        if "--help'" in result.stderr or "Additional property" in result.stderr:
-            world.invariants.violation(f"the operator's command is not understood ({' '.join(words[:2])})")
-        return result
 
     def _check_result(self, result: Result, releases: dict[str, Release]) -> None:
         """`releases` are what status 0 promises."""
@@ -254,27 +211,7 @@ class StackOperator:
             if f"service {STACK}_{key} is as before" in result.stderr and key in releases:
                 self.checker.check_serves(key, release, "the rollback", is_calm=self._is_calm())
 
-    def _break(self, fault: Step) -> None:
-        name, leader = self._id_of(fault.args["name"]), self.world.leader()
-        who = fault.args["name"]
-        if leader is not None and name in ("leader", leader.address):
-            who = f"{self._view.hostname(leader.address)}, the leader,"
-        others = f" ({', '.join(fault.args['others'])})" if "others" in fault.args else ""
-        self._tell(f"FAULT: {fault.act} of {who} for {fault.args['seconds']:.1f} s{others}")
-        ids = {"name": name, "others": [self._id_of(other) for other in fault.args.get("others", ())]}
-        self._faults_end = max(self._faults_end, self.world.time() + fault.args["seconds"] + RESTART_SECONDS)
-        make_fault(self.world, replace(fault, args={**fault.args, **ids}))
-
-    def _tell(self, text: str) -> None:
-        text = text.replace(f"{self._directory}/", "")
-        self.story.append(f"{self.world.time() - 1000:9.3f} {text}")
-        self.world.invariants.note(text)
-
     # ---- looking
-
-    def _id_of(self, hostname: str) -> str:
-        hosts = self.world.hosts.values()
-        return next((host.name for host in hosts if host.engine.hostname == hostname), hostname)
 
     def _is_calm(self) -> bool:
         """Whether the step began in a steady swarm, and nothing but its commands has acted since."""
@@ -305,19 +242,6 @@ class StackOperator:
             and Revision(service, self._view.nodes.get).is_outdated(task)
         )
 
-    def _is_active(self, node_id: str) -> bool:
-        node = self._view.nodes.get(node_id)
-        return node is not None and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-
-    def _are_nodes_up(self) -> bool:
-        daemons = [host.daemon for host in self.world.hosts.values()]
-        return (
-            self.world.calm_since <= self.world.time()
-            and self.world.leader() is not None
-            and all(daemon and daemon.agent and daemon.agent.is_connected for daemon in daemons)
-            and all(node.status.state == pb.NODE_STATE_READY for node in self._view.nodes)
-        )
-
     def _has_bad_build(self) -> bool:
         images = [service.spec.task_template.container_spec.image for service in self._view.services]
         images += [self._shop.app_image, self._shop.db_image]
@@ -337,13 +261,3 @@ class StackOperator:
 
 def _replicas(service: pb.Service) -> int:
     return service.spec.mode.replicated.replicas
-
-
-def _summary(preview: str) -> str:
-    """A line for each change of a dry run's JSON."""
-    shown = ("Action", "Kind", "Name", "Tasks", "PreStartSteps", "HeldAfter")
-    changes = json.loads(preview)["Changes"]
-    return "\n".join(
-        " ".join(f"{key}={each[key]}" if key in shown[4:] else str(each[key]) for key in shown if key in each)
-        for each in changes
-    )

@@ -39,6 +39,41 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _LossKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LossKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LossKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOSS_KIND_RISK: _LossKind.ValueType  # 0
+    """Nothing is lost now, but may be later."""
+    LOSS_KIND_LEFT_BEHIND: _LossKind.ValueType  # 1
+    """A task leaves the node with its data, or a node leaves the swarm with the only copy."""
+    LOSS_KIND_SECOND_WRITER: _LossKind.ValueType  # 2
+    LOSS_KIND_EMPTY_VOLUME: _LossKind.ValueType  # 3
+    """A service gets an empty or other volume in place of a filled one."""
+    LOSS_KIND_BACKUP_ENDS: _LossKind.ValueType  # 4
+    LOSS_KIND_PATH_OPENS: _LossKind.ValueType  # 5
+    """A path loses its access rules."""
+    LOSS_KIND_WAIT: _LossKind.ValueType  # 6
+    """A service stops until the node with its data is back."""
+
+class LossKind(_LossKind, metaclass=_LossKindEnumTypeWrapper): ...
+
+LOSS_KIND_RISK: LossKind.ValueType  # 0
+"""Nothing is lost now, but may be later."""
+LOSS_KIND_LEFT_BEHIND: LossKind.ValueType  # 1
+"""A task leaves the node with its data, or a node leaves the swarm with the only copy."""
+LOSS_KIND_SECOND_WRITER: LossKind.ValueType  # 2
+LOSS_KIND_EMPTY_VOLUME: LossKind.ValueType  # 3
+"""A service gets an empty or other volume in place of a filled one."""
+LOSS_KIND_BACKUP_ENDS: LossKind.ValueType  # 4
+LOSS_KIND_PATH_OPENS: LossKind.ValueType  # 5
+"""A path loses its access rules."""
+LOSS_KIND_WAIT: LossKind.ValueType  # 6
+"""A service stops until the node with its data is back."""
+Global___LossKind: _TypeAlias = LossKind  # noqa: Y015
+
 class _FindingSeverity:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -342,11 +377,14 @@ class UpdateNodeRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     node_id: _builtins.str
     version: _builtins.int
     force: _builtins.bool
     """Demotes also a manager whose vote the others cannot do without now."""
+    losses_shown: _builtins.bool
+    """As in UpdateServiceRequest."""
     @_builtins.property
     def spec(self) -> _specs_pb2.NodeSpec: ...
     def __init__(
@@ -357,10 +395,11 @@ class UpdateNodeRequest(_message.Message):
         version: _builtins.int = ...,
         spec: _specs_pb2.NodeSpec | None = ...,
         force: _builtins.bool = ...,
+        losses_shown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "node_id", b"node_id", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "losses_shown", b"losses_shown", "node_id", b"node_id", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -400,19 +439,23 @@ class RemoveNodeRequest(_message.Message):
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     node_id: _builtins.str
     force: _builtins.bool
+    losses_shown: _builtins.bool
+    """As in UpdateServiceRequest."""
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         node_id: _builtins.str = ...,
         force: _builtins.bool = ...,
+        losses_shown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "node_id", b"node_id", "operation_id", b"operation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "losses_shown", b"losses_shown", "node_id", b"node_id", "operation_id", b"operation_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -530,7 +573,9 @@ class CreateServiceRequest(_message.Message):
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
+    LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
+    losses_shown: _builtins.bool
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -543,10 +588,11 @@ class CreateServiceRequest(_message.Message):
         operation_id: _builtins.str = ...,
         spec: _specs_pb2.ServiceSpec | None = ...,
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
+        losses_shown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -590,6 +636,7 @@ class UpdateServiceRequest(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
+    LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
@@ -601,6 +648,8 @@ class UpdateServiceRequest(_message.Message):
     """Keep the spec, and even out the service's tasks over the nodes."""
     promote: _builtins.bool
     """Keep the spec, and let its rollout go on beyond the canaries."""
+    losses_shown: _builtins.bool
+    """The client has shown the losses of this change, so the warnings leave them out."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -620,11 +669,12 @@ class UpdateServiceRequest(_message.Message):
         revision: _builtins.int = ...,
         rebalance: _builtins.bool = ...,
         promote: _builtins.bool = ...,
+        losses_shown: _builtins.bool = ...,
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -707,6 +757,9 @@ class PreviewServicesRequest(_message.Message):
     SPECS_FIELD_NUMBER: _builtins.int
     REMOVED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
+    LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
+    losses_shown: _builtins.bool
+    """As in UpdateServiceRequest."""
     @_builtins.property
     def specs(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """A name that a service has means that service."""
@@ -723,10 +776,11 @@ class PreviewServicesRequest(_message.Message):
         specs: _abc.Iterable[_specs_pb2.ServiceSpec] | None = ...,
         removed_service_ids: _abc.Iterable[_builtins.str] | None = ...,
         networks: _abc.Iterable[_specs_pb2.NetworkSpec] | None = ...,
+        losses_shown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks", "removed_service_ids", b"removed_service_ids", "specs", b"specs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses_shown", b"losses_shown", "networks", b"networks", "removed_service_ids", b"removed_service_ids", "specs", b"specs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -810,6 +864,112 @@ class PreviewServicesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PreviewServicesResponse: _TypeAlias = PreviewServicesResponse  # noqa: Y015
+
+@_typing.final
+class PreviewLossesRequest(_message.Message):
+    """What this change would lose. Nothing is changed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPECS_FIELD_NUMBER: _builtins.int
+    REMOVED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    REMOVED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    OTHER_SERVICE_NAMES_FIELD_NUMBER: _builtins.int
+    IS_PROJECT_FIELD_NUMBER: _builtins.int
+    IS_ROLLBACK_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    """Of a deployment. The stack's services that are named neither in `specs` nor below are orphans."""
+    is_project: _builtins.bool
+    """The stack is a Compose project, whose services share volumes on purpose."""
+    is_rollback: _builtins.bool
+    """The specs are rolled back to, so their rollback_config counts."""
+    @_builtins.property
+    def specs(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
+        """A name that a service has means that service."""
+
+    @_builtins.property
+    def removed_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Node]:
+        """As they would be. A host that shuts down counts as drained."""
+
+    @_builtins.property
+    def removed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def other_service_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services that the stack's files have, but that are not deployed now."""
+
+    def __init__(
+        self,
+        *,
+        specs: _abc.Iterable[_specs_pb2.ServiceSpec] | None = ...,
+        removed_service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        nodes: _abc.Iterable[_objects_pb2.Node] | None = ...,
+        removed_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        stack: _builtins.str = ...,
+        other_service_names: _abc.Iterable[_builtins.str] | None = ...,
+        is_project: _builtins.bool = ...,
+        is_rollback: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewLossesRequest: _TypeAlias = PreviewLossesRequest  # noqa: Y015
+
+@_typing.final
+class Loss(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    kind: Global___LossKind.ValueType
+    service: _builtins.str
+    """Empty for the volumes of a removed node."""
+    text: _builtins.str
+    remedy: _builtins.str
+    """How to avoid it."""
+    def __init__(
+        self,
+        *,
+        kind: Global___LossKind.ValueType = ...,
+        service: _builtins.str = ...,
+        text: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "remedy", b"remedy", "service", b"service", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Loss: _TypeAlias = Loss  # noqa: Y015
+
+@_typing.final
+class PreviewLossesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOSSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Loss]: ...
+    def __init__(
+        self,
+        *,
+        losses: _abc.Iterable[Global___Loss] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses", b"losses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewLossesResponse: _TypeAlias = PreviewLossesResponse  # noqa: Y015
 
 @_typing.final
 class ListRevisionsRequest(_message.Message):

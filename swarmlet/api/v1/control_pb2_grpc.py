@@ -100,6 +100,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.FromString,
                 _registered_method=True)
+        self.PreviewLosses = channel.unary_unary(
+                '/swarmlet.v1.Control/PreviewLosses',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewLossesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewLossesResponse.FromString,
+                _registered_method=True)
         self.ResolveImages = channel.unary_unary(
                 '/swarmlet.v1.Control/ResolveImages',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ResolveImagesRequest.SerializeToString,
@@ -463,6 +468,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PreviewServices(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewLosses(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -878,6 +889,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PreviewServices,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.SerializeToString,
+            ),
+            'PreviewLosses': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewLosses,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewLossesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewLossesResponse.SerializeToString,
             ),
             'ResolveImages': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveImages,
@@ -1516,6 +1532,33 @@ class Control:
             '/swarmlet.v1.Control/PreviewServices',
             swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewServicesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewLosses(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/PreviewLosses',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewLossesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.PreviewLossesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -58,6 +58,7 @@ class ControlStub:
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     PreviewServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]
+    PreviewLosses: _grpc.UnaryUnaryMultiCallable[_control_pb2.PreviewLossesRequest, _control_pb2.PreviewLossesResponse]
     ResolveImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ResolveImagesRequest, _control_pb2.ResolveImagesResponse]
     ListRevisions: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]
     CreateWebhook: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]
@@ -133,6 +134,7 @@ class ControlAsyncStub(ControlStub):
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     PreviewServices: _aio.UnaryUnaryMultiCallable[_control_pb2.PreviewServicesRequest, _control_pb2.PreviewServicesResponse]  # type: ignore[assignment]
+    PreviewLosses: _aio.UnaryUnaryMultiCallable[_control_pb2.PreviewLossesRequest, _control_pb2.PreviewLossesResponse]  # type: ignore[assignment]
     ResolveImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ResolveImagesRequest, _control_pb2.ResolveImagesResponse]  # type: ignore[assignment]
     ListRevisions: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRevisionsRequest, _control_pb2.ListRevisionsResponse]  # type: ignore[assignment]
     CreateWebhook: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateWebhookRequest, _control_pb2.CreateWebhookResponse]  # type: ignore[assignment]
@@ -283,6 +285,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.PreviewServicesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PreviewServicesResponse, _abc.Awaitable[_control_pb2.PreviewServicesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PreviewLosses(
+        self,
+        request: _control_pb2.PreviewLossesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PreviewLossesResponse, _abc.Awaitable[_control_pb2.PreviewLossesResponse]]: ...
 
     @_abc_1.abstractmethod
     def ResolveImages(

@@ -1643,6 +1643,7 @@ class UpdateStatus(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     FAILED_IMAGE_FIELD_NUMBER: _builtins.int
+    OPENED_PATHS_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
@@ -1654,6 +1655,10 @@ class UpdateStatus(_message.Message):
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def completed_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def opened_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Likewise: a sentence for each path that has lost its access rules by that."""
+
     def __init__(
         self,
         *,
@@ -1664,10 +1669,11 @@ class UpdateStatus(_message.Message):
         output: _builtins.str = ...,
         failure: _builtins.str = ...,
         failed_image: _builtins.str = ...,
+        opened_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "message", b"message", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

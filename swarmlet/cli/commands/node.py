@@ -13,6 +13,7 @@ from swarmlet.cli.errors import CliError, DaemonError, fail_with, failures_of, f
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import for_flag, names, words
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
+from swarmlet.cli.losses import Warnings, losses_of
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, pretty_word, write_rows
 from swarmlet.cli.requests import availability_of, filters_of, print_each, warn
@@ -232,7 +233,14 @@ def _set_role(
 
 
 def _change(client: Client, reference: str, edit: Callable[[pb.Node], None], *, force: bool = False) -> None:
-    warn(client.update(pb.Node, reference, edit, force=force).warnings, f"WARNING: {reference}: ")
+    warnings = Warnings()
+
+    def announced(found: pb.Node) -> None:
+        edit(found)
+        warnings.announce(losses_of(client, nodes=[found]))
+
+    response = client.update(pb.Node, reference, announced, force=force, losses_shown=True)
+    warn(response.warnings, f"WARNING: {reference}: ")
 
 
 @node.command("rm", usage="[OPTIONS] NODE [NODE...]", completes=_complete)
@@ -252,7 +260,7 @@ def rm(
     """Remove one or more nodes from the swarm
 
     With --uninstall the node may be running, or a manager, and may be named as USER@HOST. That refuses if the
-    managers' majority needs the node, and without --force if a pinned volume or a service does. If it is
+    managers' majority needs the node, and without --force if a service or its data does. If it is
     interrupted, run it again.
     """
     if uninstall:
@@ -265,8 +273,11 @@ def rm(
     client = options.connect()
 
     def remove(reference: str) -> None:
+        found = client.get(pb.Node, reference)
+        if force or found.status.state != pb.NODE_STATE_READY:
+            Warnings().announce(losses_of(client, removed_node_ids=[found.id]))
         try:
-            response = client.remove(pb.Node, client.get(pb.Node, reference).id, force=force)
+            response = client.remove(pb.Node, found.id, force=force, losses_shown=True)
         except DaemonError as error:
             if error.code.name != "FAILED_PRECONDITION":
                 raise

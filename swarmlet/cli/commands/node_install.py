@@ -105,7 +105,8 @@ def upgrade(
     """Upgrade nodes to this version through ssh, one at a time
 
     Without arguments it upgrades all nodes: workers first, the leader last. Each is drained, restarted, and
-    made available again; one with all tasks of a service is not drained. If it is interrupted, run it again.
+    made available again; one with data or all tasks of a service is not drained. If it is interrupted, run
+    it again.
     """
     from swarmlet.cli.provision.upgrade import Settings, upgrade_nodes
 
@@ -114,7 +115,7 @@ def upgrade(
 
 @click.command("reboot", cls=Command, usage="[OPTIONS] [NODE|USER@HOST...]", completes=names("nodes"))
 @BoolFlag.option("-a", "--all", "is_all", help="Reboot all nodes")
-@BoolFlag.option("-f", "--force", help="Also if a service would start elsewhere without its volume")
+@BoolFlag.option("-f", "--force", help="Also if a service would start without its data")
 @click.option(
     "--wait-timeout",
     type=Flag("duration", parse_positive_duration, DURATION),

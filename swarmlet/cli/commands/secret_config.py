@@ -22,6 +22,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import by_position, files, names, words
 from swarmlet.cli.framework.flags import format_flag, ids_flag, quiet_flag
+from swarmlet.cli.losses import ALLOW_FLAG, allow_flag, losses_of, refuse_data_loss, restarted
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.requests import filters_of, print_each
@@ -118,6 +119,7 @@ def _add_update(group: Group, word: str) -> None:
         With --detach all are updated at once, and the command does not wait. Labels alone change no service.
         """,
     )
+    @allow_flag
     @BoolFlag.option(
         "-d", "--detach", help="Exit immediately instead of waiting for the services to converge"
     )
@@ -131,6 +133,7 @@ def _add_update(group: Group, word: str) -> None:
     def update(
         options: GlobalOptions,
         args: tuple[str, ...],
+        allow_data_loss: bool,
         detach: bool,
         label_add: tuple[str, ...],
         label_rm: tuple[str, ...],
@@ -151,7 +154,12 @@ def _add_update(group: Group, word: str) -> None:
                 current.spec.labels.pop(label, None)
 
         client = options.connect()
-        later = _users_with_steps(client, word, reference) if data and not detach else []
+        users = _users(client, word, reference) if data else []
+        if users and not allow_data_loss:
+            refuse_data_loss(losses_of(client, specs=[restarted(each.spec) for each in users]), ALLOW_FLAG)
+        # Services with pre_start may need the others.
+        later = [service for service in users if service.spec.pre_start.steps]
+        later = later if not detach and len(later) < len(users) else []
         response = client.update(_kind(word), reference, edit, deferred_service_ids=[s.id for s in later])
         click.echo(reference)
         updated = getattr(response, word)
@@ -200,17 +208,15 @@ def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
     return {**row, "Driver": found.spec.driver.name} if isinstance(found.spec, pb.SecretSpec) else row
 
 
-def _users_with_steps(client: Client, word: str, reference: str) -> list[pb.Service]:
-    """The services with pre_start that use the object, if there are others too: they may need those."""
+def _users(client: Client, word: str, reference: str) -> list[pb.Service]:
+    """The services that use the secret or config."""
     found: Any = client.get(_kind(word), reference)
 
     def uses(service: pb.Service) -> bool:
         references = getattr(service.spec.task_template.container_spec, f"{word}s")
         return any(getattr(each, f"{word}_name") == found.spec.name for each in references)
 
-    users = list(filter(uses, client.find(pb.Service)))
-    with_steps = [service for service in users if service.spec.pre_start.steps]
-    return with_steps if len(with_steps) < len(users) else []
+    return list(filter(uses, client.find(pb.Service)))
 
 
 @contextmanager

@@ -15,14 +15,13 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.jobs import is_job
+from swarmlet.api.storage import is_data_path
 from swarmlet.api.volumes import SHARED, VolumeKey, is_local, local_mounts, volume_keys
 from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.engine import Json
 from swarmlet.cli.migration.secrets import why_unreadable
 from swarmlet.cli.migration.source import STOPPED_LABEL, DockerSwarm, hostname_of
 
-_SYSTEM_PATH = re.compile(r"/(|(dev|proc|run|sys|tmp|var/log|var/run)(/.*)?|etc/(localtime|timezone))")
-"""Services mount these to look at their host, not to keep data."""
 _NODE_ID = re.compile(r"\s*node\.id\s*([!=]=)\s*(\w+)\s*", re.IGNORECASE)
 _ID_TEMPLATE = re.compile(r"\.(Node|Service)\.ID\b")
 
@@ -124,7 +123,7 @@ def _data_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
 
     def has_data(mount: pb.Mount) -> bool:
         if mount.type == pb.MOUNT_TYPE_BIND:
-            return not mount.read_only and not _SYSTEM_PATH.fullmatch(mount.source)
+            return not mount.read_only and is_data_path(mount.source)
         return (
             mount.type != pb.MOUNT_TYPE_TMPFS
             and bool(mount.source)

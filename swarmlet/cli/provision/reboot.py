@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.taskstate import is_running
-from swarmlet.api.volumes import describe_volumes, volume_keys, written_names
+from swarmlet.api.losses import describe_loss, loses_data
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.losses import losses_of_drain, refuse_data_loss
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.enroll import why_not_ready
@@ -26,7 +24,7 @@ from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_notices
 from swarmlet.cli.provision.upgrade import announces_restarts
 from swarmlet.cli.remote.session import SshFailed
-from swarmlet.store.volumes import ignores_claims
+from swarmlet.cli.requests import warn
 
 _REBOOT_LABEL = "swarmlet.reboot"
 """From a node's turn to the end of the run: the time, and the id of the boot that is to end."""
@@ -47,12 +45,13 @@ def reboot_nodes(
     nodes = {node.id: node for node in client.find(pb.Node)}
     due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id])}
     _refuse_old_versions(nodes, due)
-    notices, risks = _service_effects(client, nodes, due)
-    fail_with([] if force else [f"{risk}, or use --force" for risk in risks])
+    losses = _check_data(client, (nodes[node_id] for node_id in due), force=force)
     for node_id, host in hosts.items():
         if node_id not in due:
             host.say("was rebooted by the run that was interrupted")
-    for line in [*notices, *_manager_notices(client, nodes, due)]:
+    waiting = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_WAIT]
+    warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
+    for line in [*waiting, *_manager_notices(client, nodes, due)]:
         click.echo(line, err=True)
     for node in restart.in_order(due):
         host = hosts[node.id]
@@ -124,37 +123,12 @@ def _refuse_old_versions(nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) 
     )
 
 
-def _service_effects(
-    client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]
-) -> tuple[list[str], list[str]]:
-    """Returns lines about the services that wait for their node, and about those that would lose data."""
-    placements = {each.id: each.spec.task_template.placement for each in client.find(pb.Service)}
-    claimed = {each.claim.id for each in client.find(pb.Volume) if not each.claim.spec.released}
-    waiting, risks = defaultdict(set), set()
-    for task in client.find(pb.Task):
-        if task.node_id not in due or not _is_replica(task) or task.service_id not in placements:
-            continue
-        name, placement = nodes[task.node_id].description.hostname, placements[task.service_id]
-        keys = [] if ignores_claims(placement) else volume_keys(task, placement)
-        others = (node for node in nodes.values() if node.id != task.node_id)
-        may_move = any(node_matches(placement.constraints, node) for node in others)
-        if not may_move or any(placement.sticky_volumes or key.claim_id in claimed for key in keys):
-            waiting[name].add(task.service_name)
-        elif keys and (volumes := written_names(task)):
-            risks.add(
-                f"{task.service_name} would start on another node, without its {describe_volumes(volumes)} "
-                f'on {name}: first run "swarmlet service update --pin-volumes {task.service_name}"'
-            )
-    notices = [
-        f"Pinned to {name}, and stopped until it is back: {', '.join(sorted(services))}"
-        for name, services in sorted(waiting.items())
-    ]
-    return notices, sorted(risks)
-
-
-def _is_replica(task: pb.Task) -> bool:
-    """Whether it runs, and is replaced when it stops."""
-    return is_running(task) and task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
+def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> list[pb.Loss]:
+    """Returns what the services on these nodes lose. Raises CliError if that is data, unless forced."""
+    losses = [loss for node in nodes for loss in losses_of_drain(client, node)]
+    if not force:
+        refuse_data_loss(losses, "--force")
+    return losses
 
 
 def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> Iterator[str]:

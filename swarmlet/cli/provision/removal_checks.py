@@ -7,44 +7,25 @@ from collections.abc import Collection, Sequence
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.taskstate import is_desired
-from swarmlet.api.volumes import is_moving, volume_argument
 from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.losses import Warnings, losses_of, refuse_data_loss
 
 
-def refusals(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> list[str]:
-    """Returns why the swarm cannot do without these nodes. `force` never overrides the managers' majority."""
+def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> None:
+    """Raises CliError if the swarm cannot do without these nodes, and warns of what it then lacks.
+
+    `force` never overrides the managers' majority.
+    """
     leaving = {node.id for node in nodes}
     staying = [node for node in client.find(pb.Node) if node.id not in leaving]
     if reason := _why_quorum_needs(nodes, staying):
-        return [reason]
-    if force:
-        return []
-    return [
-        reason
-        for node in nodes
-        for reason in claimed_data(client, node) or _without_place(client, node, staying)
-    ]
-
-
-def claimed_data(client: Client, node: pb.Node) -> list[str]:
-    """Returns a refusal for each pinned volume whose data is on the node, or is being moved there."""
-    name, reasons = node.description.hostname, []
-    for volume in client.find(pb.Volume):
-        claim = volume.claim
-        argument = volume_argument(claim.spec)
-        if is_moving(claim) and node.id in (volume.node_id, claim.move.target_node_id):
-            reasons.append(f"volume {volume.name} is being moved to or from {name}: wait for that")
-        elif claim.spec.node_id == node.id and (claim.has_data or volume.exists):
-            way_out = (
-                f'"swarmlet volume restore {argument}" restores its backup on another node'
-                if node.status.state == pb.NODE_STATE_DOWN
-                else f'"swarmlet volume move {argument} NODE" takes it to another node'
-            )
-            reasons.append(
-                f"{name} has the only current copy of the pinned volume {volume.name}: {way_out}. "
-                "With --force it is left behind, and its tasks wait"
-            )
-    return reasons
+        raise CliError(reason)
+    losses = losses_of(client, removed_node_ids=leaving)
+    if not force:
+        refuse_data_loss(losses, "--force")
+        fail_with([reason for node in nodes for reason in _without_place(client, node, staying)])
+    Warnings().announce(losses, is_accepted=True)
 
 
 def is_reachable_manager(node: pb.Node) -> bool:

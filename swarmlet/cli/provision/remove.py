@@ -13,10 +13,12 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.losses import describe_loss, loses_data
 from swarmlet.api.taskstate import is_desired
 from swarmlet.cli import contexts
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
+from swarmlet.cli.losses import losses_of
 from swarmlet.cli.options import GlobalOptions, user_errors
 from swarmlet.cli.provision import enroll, removal_checks
 from swarmlet.cli.provision.destinations import HostFinder
@@ -53,7 +55,7 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
     finder = HostFinder(client, options, _COMMAND)
     targets = _find_targets(client, finder, references)
     nodes = [target.node for target in targets if target.node is not None]
-    fail_with(removal_checks.refusals(client, nodes, force=settings.force))
+    removal_checks.check_removal(client, nodes, force=settings.force)
     urls = _other_managers(client, options, finder, nodes)
     _remind_of_dns(client, nodes)
     # The leader may be among them.
@@ -216,6 +218,7 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
 
     if node.status.state == pb.NODE_STATE_DOWN:
         return
+    _check_data(client, node, settings)
     warn([f"{name}: draining"])
     client.update(pb.Node, node.id, edit)
     wait_until(lambda: why_not_empty(client, node.id), settings.timeout_seconds)
@@ -223,8 +226,13 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
     warn(
         sorted({f"WARNING: a task of {task.service_name} waits: {task.status.err}" for task in not_running()})
     )
-    # A volume may have been claimed since the first check.
-    fail_with([] if settings.force else removal_checks.claimed_data(client, node))
+    _check_data(client, node, settings)
+
+
+def _check_data(client: Client, node: pb.Node, settings: Settings) -> None:
+    """Raises CliError if data has come to the node since the first check, as from a node removed before."""
+    losses = () if settings.force else losses_of(client, removed_node_ids=[node.id])
+    fail_with([describe_loss(loss) for loss in losses if loses_data(loss)])
 
 
 def _has_no_node(task: pb.Task) -> bool:
@@ -272,5 +280,5 @@ def _remove_entry(client: Client, node: pb.Node) -> None:
     name = node.description.hostname
     with suppress(NotFound):
         # Forced, as a node that has just left is not Down yet.
-        warn(client.remove(pb.Node, node.id, force=True).warnings, f"WARNING: {name}: ")
+        warn(client.remove(pb.Node, node.id, force=True, losses_shown=True).warnings, f"WARNING: {name}: ")
     click.echo(f"{name} was removed from the swarm.")

@@ -15,6 +15,7 @@ from swarmlet.api.routes.router import is_router
 from swarmlet.api.taskstate import is_occupying, is_running
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
+from swarmlet.cli.losses import losses_of_drain
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
@@ -66,9 +67,11 @@ class RollingRestart:
                 self.label(node.id, _BEGUN_LABEL, ",".join(lacking))
 
     def drain(self, node: pb.Node, progress: Progress) -> None:
-        """Moves the node's tasks away, unless that would interrupt a service. Raises CliError."""
+        """Moves the node's tasks away, unless that interrupts a service or loses data. Raises CliError."""
         if names := self._only_on(node):
             progress.say(f"not draining, as no other node runs {', '.join(names)}")
+        elif names := sorted({loss.service for loss in losses_of_drain(self.client, node)}):
+            progress.say(f"not draining, as it has data of {', '.join(names)}")
         elif self._has_others(node):
             progress.say("draining")
             with progress.step("drain the node"):

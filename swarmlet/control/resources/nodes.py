@@ -8,8 +8,8 @@ from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, N
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_node
-from swarmlet.control.resources.volumes import left_behind_warnings
 from swarmlet.raft.membership import LOSS_OF_QUORUM, fault_tolerance_warning, keeps_majority
+from swarmlet.store.losses import loss_warnings
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
@@ -62,11 +62,11 @@ class Nodes(ControlBase):
                 warning = self._check_demotion(transaction.view, current, is_forced=request.force)
             elif request.spec.role == pb.NODE_ROLE_MANAGER and not was_manager:
                 _check_version(transaction.view, current)
-            if request.spec.availability == pb.NODE_AVAILABILITY_DRAIN != current.spec.availability:
-                left_behind[:] = left_behind_warnings(transaction.view, current, is_removed=False)
             if request.spec != current.spec:
                 with transaction.edit(current) as changed:
                     changed.spec.CopyFrom(request.spec)
+                if not request.losses_shown:
+                    left_behind[:] = loss_warnings(transaction.view, nodes=[changed])
 
         index = await self._commit(request.operation_id, update)
         try:
@@ -89,7 +89,8 @@ class Nodes(ControlBase):
                 )
             if node.status.state == pb.NODE_STATE_READY and not request.force:
                 raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
-            warnings[:] = left_behind_warnings(transaction.view, node, is_removed=True)
+            if not request.losses_shown:
+                warnings[:] = loss_warnings(transaction.view, removed_node_ids=[node.id])
             transaction.delete(pb.Node, node.id)
 
         index = await self._commit(request.operation_id, remove)

@@ -8,10 +8,12 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
+from swarmlet.api.losses import describe_loss
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.store.losses import losses
 from swarmlet.store.tables import Tables
 
 PlacementTrial = Callable[
@@ -24,6 +26,10 @@ PlacementTrial = Callable[
 class Previews(Services):
     try_placement: PlacementTrial
 
+    async def preview_losses(self, request: pb.PreviewLossesRequest) -> pb.PreviewLossesResponse:
+        """Returns what the change would lose, and changes nothing."""
+        return pb.PreviewLossesResponse(losses=losses(self.store.view, request))
+
     async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:
         """Returns what deploying the specs would change, and changes nothing.
 
@@ -33,6 +39,9 @@ class Previews(Services):
         earlier: list[pb.ServiceSpec] = []
         for spec in request.specs:
             fill_defaults(spec)
+        change = pb.PreviewLossesRequest(specs=request.specs, removed_service_ids=request.removed_service_ids)
+        lost = [] if request.losses_shown else losses(self.store.view, change)
+        for spec in request.specs:
             found = response.services.add(name=spec.name)
             current = self.store.view.services.by_name(spec.name)
             if current is not None:
@@ -46,6 +55,7 @@ class Previews(Services):
                 validate_service_spec(spec)
             before = None if current is None else current.spec
             warnings = [
+                *(describe_loss(loss) for loss in lost if loss.service == spec.name),
                 *self._warnings(spec, before),
                 *sharing_warnings(self.store.view, spec, before, earlier),
             ]

@@ -7,11 +7,12 @@ from copy import deepcopy
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, NotFound
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.revision_changes import is_same_revision, scale_like
+from swarmlet.control.validation.backups import validate_policy
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
@@ -68,7 +69,11 @@ def new_revisions(
     if revision.is_rollback:
         for each in earlier:
             rejoin_networks(view, each.spec, each.network_names)
-        same = [each.number for each in earlier if is_same_revision(each.spec, service.spec)]
+        same = [
+            each.number
+            for each in earlier
+            if is_same_revision(with_present_backup(each.spec, service.spec), service.spec)
+        ]
         revision.restores = update.revision if update.revision in same else max(same, default=0)
     return [*added, revision]
 
@@ -88,13 +93,29 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
             f'"swarmlet service history --revision {number} {name}" shows its settings, '
             'for "swarmlet service update"'
         )
-    spec = revision.spec
+    spec = with_present_backup(revision.spec, service.spec)
     rejoin_networks(view, spec, revision.network_names)
     scale_like(spec.mode, service.spec.mode)
     container, present = spec.task_template.container_spec, service.spec.task_template.container_spec
     if present.pull_auth and have_same_registry(container.image, present.image):
         # The revision's own may have expired.
         container.pull_auth = present.pull_auth
+    return spec
+
+
+def with_present_backup(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
+    """Returns a copy of an earlier spec for a rollback, which keeps the present backup settings.
+
+    If these do not fit the earlier spec, as when that has no volume, it keeps its own.
+    """
+    spec = deepcopy(earlier)
+    spec.ClearField("backup")
+    if present.HasField("backup"):
+        spec.backup.CopyFrom(present.backup)
+    try:
+        validate_policy(spec)
+    except InvalidArgument:
+        return deepcopy(earlier)
     return spec
 
 

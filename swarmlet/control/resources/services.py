@@ -42,6 +42,7 @@ from swarmlet.control.resources.revisions import (
     rejoin_networks,
     revisions_of,
     spec_of_revision,
+    with_present_backup,
 )
 from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
@@ -57,6 +58,7 @@ from swarmlet.control.validation.service_spec import (
     validate_service_spec,
 )
 from swarmlet.store.following import add_follow_status, note_replacement, note_rollback
+from swarmlet.store.losses import loss_warnings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -107,6 +109,7 @@ class Services(ControlBase):
             requested.name = generate_name(self.rng, lambda name: view.services.by_name(name) is not None)
         validate_service_spec(requested)
         check_settings(requested)
+        lost: list[str] = []
 
         def create(transaction: Transaction) -> None:
             if transaction.get(pb.Service, service_id) is not None:
@@ -122,10 +125,12 @@ class Services(ControlBase):
             _check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
             check_level(transaction.view, service.spec)
+            if not request.losses_shown:
+                lost[:] = loss_warnings(transaction.view, specs=[service.spec])
             transaction.create(service)
 
         index = await self._commit(operation_id, create)
-        warnings = self._warnings(requested, None)
+        warnings = [*lost, *self._warnings(requested, None)]
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
 
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
@@ -133,6 +138,7 @@ class Services(ControlBase):
             raise InvalidArgument(f"unrecognized rollback option {request.rollback}")
         is_rollback = request.rollback in (ROLLBACK_PREVIOUS, ROLLBACK_REVISION)
         requested_for = pb.Service(id=request.service_id)
+        lost: list[str] = []
 
         def update(transaction: Transaction) -> None:
             nonlocal requested_for
@@ -166,6 +172,8 @@ class Services(ControlBase):
             _check_references(view, changed.spec)
             check_level(view, changed.spec)
             check_volumes_stay(view, current, changed.spec)
+            if not request.losses_shown:
+                lost[:] = loss_warnings(view, specs=[changed.spec], is_rollback=is_rollback)
             store_changed(transaction, changed)
 
         index = await self._commit(request.operation_id, update)
@@ -174,7 +182,7 @@ class Services(ControlBase):
         except NotFound:
             # It was removed after the update, or before this call was repeated: the update was done.
             service = requested_for
-        warnings = self._warnings(service.spec, requested_for.spec)
+        warnings = [*lost, *self._warnings(service.spec, requested_for.spec)]
         if not is_rollback:
             before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
             warnings += volume_warnings(before, after)
@@ -187,7 +195,7 @@ class Services(ControlBase):
             *data_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
-            *option_warnings(spec, before),
+            *option_warnings(spec),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]
@@ -226,7 +234,7 @@ class Services(ControlBase):
         """Returns the service rolled back to `spec`, or else to its previous spec."""
         if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
-        previous = spec or deepcopy(current.previous_spec)
+        previous = spec or with_present_backup(current.previous_spec, current.spec)
         if refusal := rollback_refusal(current.spec, previous):
             raise FailedPrecondition(refusal)
         if gone := rejoin_networks(view, previous, network_names(revisions_of(view, current))):

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
-from swarmlet.api.writers import other_writer_warning, second_writer_warning
+from swarmlet.api.writers import second_writer_warning
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
 
@@ -20,8 +20,8 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
     unpinned = _unpinned_warning(view, spec, before)
     warnings = [
         unpinned,
-        # The first one names the setting too, and is enough for a volume that the service does not have yet.
-        "" if unpinned else second_writer_warning(spec, before),
+        # The first one names the setting too. For a service that exists, a second writer is a loss.
+        "" if unpinned or before is not None else second_writer_warning(spec, None),
         _idle_setting_warning(spec, before),
         _unnamed_warning(spec, before),
         *sharing_warnings(view, spec, before, (service.spec for service in view.services)),
@@ -34,13 +34,8 @@ def sharing_warnings(
 ) -> Iterator[str]:
     """Yields a warning for each of the others with which the service begins to share a volume."""
     names = {name for name in _mounted(spec) - _mounted(before) if ".Service" not in name}
-    written = {name for name in _written(spec) - _written(before) if ".Service" not in name}
-    for other in others if names or written else ():
-        if other.name == spec.name:
-            continue
-        if both_write := written & _written(other):
-            yield from filter(None, [other_writer_warning(spec, other, both_write)])
-        if not _changes_nodes(spec) or not _changes_nodes(other):
+    for other in others if names else ():
+        if other.name == spec.name or not _changes_nodes(spec) or not _changes_nodes(other):
             continue
         placements = [each.task_template.placement for each in (spec, other)]
         shared = [name for name in names & _mounted(other) if not _binds_all(view, name, placements)]
@@ -107,10 +102,6 @@ def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str
 def _mounted(spec: pb.ServiceSpec | None) -> set[str]:
     mounts = local_mounts(spec.task_template) if spec is not None else ()
     return {mount.source for mount in mounts}
-
-
-def _written(spec: pb.ServiceSpec | None) -> set[str]:
-    return set(written_volumes(spec.task_template) if spec is not None else ())
 
 
 def _changes_nodes(spec: pb.ServiceSpec) -> bool:

@@ -1,4 +1,4 @@
-"""Local volumes: listed for the whole swarm, claimed and released; and the warnings about those of a node."""
+"""Local volumes: listed for the whole swarm, claimed and released."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from swarmlet.api.volumes import (
     SHARED,
     VolumeKey,
     describe_mark,
-    describe_volumes,
     expected_node_id,
     is_moving,
     volume_names,
@@ -176,26 +175,6 @@ def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) 
 def require_claims(view: Tables) -> None:
     """Raises FailedPrecondition while a manager could not store a claim."""
     require_feature("pinning volumes", VOLUME_CLAIMS_LEVEL, view.feature_level)
-
-
-def left_behind_warnings(view: Tables, node: pb.Node, *, is_removed: bool) -> list[str]:
-    """Names the volumes on a node that is drained or removed, and what becomes of their tasks."""
-    claimed = {c.spec.name for c in view.volume_claims.find("node", node.id) if not c.spec.released}
-    tasks = [task for task in view.tasks.find("node", node.id) if task.slot and is_desired(task)]
-    used = {name for task in tasks for name in volume_names(task)} - claimed
-    others = set(node.description.volumes.names) - claimed - used
-    wait = (
-        'wait until a host of this name joins with the data, or "swarmlet volume release" lets them start '
-        "without it"
-        if is_removed
-        else 'wait until it is active again; "swarmlet volume move" takes the data to another node'
-    )
-    sentences = (
-        (claimed, f"the node has the pinned {describe_volumes(claimed)}, whose tasks {wait}"),
-        (used, f"the node has the {describe_volumes(used)}, whose tasks start elsewhere without their data"),
-        (others, f"the node has the {describe_volumes(others)}, which no task has to leave"),
-    )
-    return [sentence for names, sentence in sentences if names]
 
 
 def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str) -> None:

@@ -12,7 +12,7 @@ from swarmlet.api.routes.older_nodes import is_guarded
 from swarmlet.api.routes.options import REDIRECT, canonical_ranges
 from swarmlet.api.routes.passwords import read_passwords
 from swarmlet.api.routes.spec import password_secrets, route_name, wildcard_of
-from swarmlet.store.routes import all_routes, login_problem
+from swarmlet.store.routes import all_routes, login_problem, route_for
 from swarmlet.store.tables import Tables
 
 PASSWORD_SECRETS_MAX = 100
@@ -74,13 +74,9 @@ def check_proxies(view: Tables, config: pb.RouterConfig) -> None:
             raise InvalidArgument(f"{each} cannot be a trusted proxy: every client could claim any address")
 
 
-def option_warnings(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> Iterator[str]:
+def option_warnings(spec: pb.ServiceSpec) -> Iterator[str]:
     """Warns of routes that are more open than the user may think."""
     routes = spec.endpoint_spec.routes
-    were_guarded = set(map(route_name, filter(is_guarded, before.endpoint_spec.routes))) if before else set()
-    for route in routes:
-        if route_name(route) in were_guarded and not is_guarded(route):
-            yield f"route {route_name(route)} loses its access rules, and is open to everybody"
     wildcards = {(route.host, route.target_port) for route in routes if is_guarded(route)}
     with_rules = {host for host, _ in wildcards}
     for route in routes:
@@ -112,14 +108,5 @@ def _check_redirect(start: pb.Route, by_name: Mapping[str, pb.Route]) -> None:
         if route is None or target is None or target[3] not in (None, "80", "443"):
             return
         path = target[4] + path.removeprefix(route.path)
-        route = _route_for(target[2].removesuffix("."), path, by_name)
+        route = route_for(target[2].removesuffix("."), path, by_name)
     raise InvalidArgument(f"route {route_name(start)} redirects to itself, directly or through other routes")
-
-
-def _route_for(host: str, path: str, by_name: Mapping[str, pb.Route]) -> pb.Route | None:
-    segments = path.split("/")
-    paths = ["/".join(segments[:length]) for length in range(len(segments), 0, -1)]
-    if not any(route.host == host for route in by_name.values()):
-        host = wildcard_of(host)
-    names = (host + each for each in paths)
-    return next(filter(None, map(by_name.get, names)), None)

@@ -128,7 +128,8 @@ function settings(value, path = []) {
 export async function rollBack(service) {
   const found = await ask(`/api/inspect/service/${service.id}`).catch((error) => tell(error.message, true));
   if (!found) return;
-  const [now, before] = [found.Spec, found.PreviousSpec ?? found.Spec].map((spec) => new Set(settings(spec)));
+  // A rollback keeps the backup settings.
+  const [now, before] = [found.Spec, found.PreviousSpec ?? found.Spec].map(({ Backup, ...spec }) => new Set(settings(spec)));
   const only = (lines, others, sign) => [...lines].filter((line) => !others.has(line)).map((line) => [sign, line]);
   const nameOf = ([, line]) => line.split(": ", 1)[0];
   const difference = [...only(now, before, "-"), ...only(before, now, "+")].sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
@@ -227,6 +228,8 @@ function Dialog({ asked }) {
   const [values, setValues] = useState(() => Object.fromEntries(fields.map(([key, , , value]) => [key, String(value ?? "")])));
   const [error, setError] = useState("");
   const [busy, setBusy] = useState(false);
+  const [losses, setLosses] = useState([]);
+  useEffect(() => setLosses([]), [values]);
   useEffect(() => dialog.current.showModal(), []);
   const close = () => (open.value = null);
   const line = commandLine(...asked.command(values));
@@ -236,7 +239,13 @@ function Dialog({ asked }) {
     setBusy(true);
     setError("");
     try {
-      const { warnings } = await ask("/api/act", asked.body(values));
+      const answer = await ask("/api/act", { ...asked.body(values), askFirst: !losses.length });
+      if (answer.losses) {
+        setLosses(answer.losses);
+        setBusy(false);
+        return;
+      }
+      const warnings = answer.warnings.filter((text) => !losses.includes(text));
       close();
       tell([`Done: ${line}`, ...warnings].join("\n"), warnings.length > 0);
       asked.then?.();
@@ -262,11 +271,12 @@ function Dialog({ asked }) {
           ${note && html`<small>${note}</small>`}</label>`;
       })}
       <${Command} line=${line} />
+      ${losses.map((text) => html`<p class="refused" role="alert">${text}</p>`)}
       ${error && html`<p class="refused" role="alert">${error}</p>`}
       <footer>
         <button type="button" onClick=${() => dialog.current.close()}>Cancel</button>
-        <button class=${asked.danger ? "danger" : "primary"} disabled=${busy} autofocus=${!fields.length}>
-          ${busy ? "One moment…" : asked.verb}</button>
+        <button class=${asked.danger || losses.length ? "danger" : "primary"} disabled=${busy} autofocus=${!fields.length}>
+          ${busy ? "One moment…" : losses.length ? `${asked.verb} anyway` : asked.verb}</button>
       </footer>
     </form>
   </dialog>`;

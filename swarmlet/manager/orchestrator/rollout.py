@@ -12,7 +12,6 @@ others wait for them. While the gate is at its canaries (`gate`), only their slo
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
@@ -23,7 +22,12 @@ from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.revision import IN_PROGRESS
 from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.api.writers import rollback_refusal
-from swarmlet.control.resources.revisions import network_names, rejoin_networks, revisions_of
+from swarmlet.control.resources.revisions import (
+    network_names,
+    rejoin_networks,
+    revisions_of,
+    with_present_backup,
+)
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import may_be_joined
@@ -46,6 +50,7 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import Edit, Plan, edit
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.following import note_rollback
+from swarmlet.store.losses.routes import opened_paths
 from swarmlet.store.routes import route_conflict
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import REFERENCES, Tables
@@ -395,7 +400,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     service = unchanged_service(tx, s.service)
     if service is None or not service.HasField("previous_spec"):
         return
-    previous = deepcopy(service.previous_spec)
+    previous = with_present_backup(service.previous_spec, service.spec)
     obstacle = (
         (_KEEPS_CANARIES if service.gate.keeps_canaries else "")
         or rejoin_networks(tx.view, previous, network_names(revisions_of(tx.view, service)))
@@ -415,6 +420,8 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         changed.ClearField("previous_spec")
         note_rollback(changed, service.spec)
         changed.update_status.failure = message
+        opened = opened_paths(tx.view, pb.PreviewLossesRequest(specs=[previous]))
+        changed.update_status.opened_paths[:] = [loss.text for loss in opened]
         changed.update_status.failed_image = service.spec.task_template.container_spec.image
         changed.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
         changed.update_status.message = message

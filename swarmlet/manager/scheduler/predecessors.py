@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Iterable
 
 from swarmlet.api import pb
+from swarmlet.api.storage import storages
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
-from swarmlet.api.volumes import local_mounts
+from swarmlet.api.volumes import local_mounts, written_names, written_volumes
 from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.tasks import age_order, takes_tasks
 from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.volumes import holders_of, ignores_claims, is_superseded, placement_of
 
 
 def predecessor_of(view: Tables, task: pb.Task) -> pb.Task | None:
@@ -49,18 +51,40 @@ def has_to_stop_first(view: Tables, task: pb.Task, node_id: str) -> str:
 
 
 def previous_node(view: Tables, task: pb.Task) -> str:
-    """The node with the task's volumes, where the slot's last task ran; empty if it may go anywhere.
+    """The node with the task's unclaimed data, where the slot's last task ran; empty if it may go anywhere.
 
-    For services that want their tasks to go back there, and for the first task after pre_start.
+    Only a task with sticky volumes waits for that node.
     """
-    if not task.slot or task.one_off or not local_mounts(task.spec):
+    if not task.slot or task.one_off or not (local_mounts(task.spec) or storages(task.spec)):
         return ""
     if not task.spec.placement.sticky_volumes:
-        return _prepared_on(view, task)
+        return _prepared_on(view, task) or _written_on(view, task)
     before = [t for t in view.tasks.find("slot", slot_key(task)) if t.id != task.id and t.node_id]
     # A task that never ran has left nothing in the volumes.
     last = max(before, key=lambda t: (t.HasField("running_since"), age_order(t)), default=None)
     return last.node_id if last is not None else _prepared_on(view, task)
+
+
+def _written_on(view: Tables, task: pb.Task) -> str:
+    """The node where the slot's last task had the same data, or else the only one with its volumes."""
+    places = {each.place for each in storages(task.spec)}
+    if not places or ignores_claims(placement_of(view, task)) or task.HasField("job_iteration"):
+        return ""
+    if _seeks_another_node(task) and predecessor_of(view, task) is not None:
+        # With start-first, the user has chosen the requests over the data, and was warned.
+        return ""
+    slot = (t for t in view.tasks.find("slot", slot_key(task)) if t.HasField("running_since"))
+    before = (t for t in slot if any(each.place in places for each in storages(t.spec)))
+    if (last := max(before, key=age_order, default=None)) is not None:
+        return last.node_id
+    service = view.services.get(task.service_id)
+    is_alone = service is not None and service.spec.mode.replicated.replicas == task.slot == 1
+    # Several replicas would all go to that node, and become second writers.
+    own = [name for name in written_names(task) if is_alone or name not in written_volumes(task.spec)]
+    holders = {
+        node.id for name in own for node in holders_of(view, name) if not is_superseded(view, name, node)
+    }
+    return holders.pop() if len(holders) == 1 else ""
 
 
 def _prepared_on(view: Tables, task: pb.Task) -> str:

@@ -177,7 +177,7 @@ def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None,
     if binding.node_id:
         yield from _set_pending_reason(p, task, (f"{binding.waiting} ({obstacle})", VOLUME))
         return True
-    if home is None or not sticky_id or home.is_ready:
+    if home is None or not sticky_id or home.is_ready or not task.spec.placement.sticky_volumes:
         return False
     placement = placement_of(p.view, task)
     wait_ns = placement.sticky_wait_ns if placement.HasField("sticky_wait_ns") else STICKY_WAIT_NS

@@ -106,6 +106,9 @@ class _Servicer(ControlServicer, LocalSwarmServicer):
     async def ListConfigNetworks(self, request: Any, context: Any) -> Any:
         return pb.ListNetworksResponse()
 
+    async def PreviewLosses(self, request: Any, context: Any) -> Any:
+        return pb.PreviewLossesResponse()
+
     async def CreateService(self, request: Any, context: Any) -> Any:
         await self._take("CreateService", request, context)
         self._daemon.services[SERVICE_ID] = pb.Service(

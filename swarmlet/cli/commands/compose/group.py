@@ -14,6 +14,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
 from swarmlet.cli.framework.completion import files, for_flag
 from swarmlet.cli.framework.flags import filter_flag, format_flag, quiet_flag, task_flags
+from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import filters_of, stack_filter, warn
 from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
@@ -32,6 +33,7 @@ def compose(**_: Any) -> None:
 
 
 @compose.command("up", usage="[OPTIONS] [SERVICE...]")
+@allow_flag
 @BoolFlag.option("--build", hidden=True)
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
 @dry_run_flags
@@ -53,7 +55,7 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
 
     Builds images and pushes them to the nodes, sends the files that services mount, and keeps their
     data in pinned volumes. Waits until all services run, unless --detach is given, and fails when one
-    does not.
+    does not. It refuses to start a service without its data, or as a second writer of it.
     """
     from swarmlet.cli.commands.compose.up import deploy_project
 

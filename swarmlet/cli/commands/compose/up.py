@@ -59,7 +59,7 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
         "detach": given["detach"] and not given["wait"],
     }
     claims = plan_claims(stack.services.values(), volumes, client.find(pb.Node))
-    deploy_stack(client, stack, {**given, **flags}, claims)
+    deploy_stack(client, replace(stack, is_project=True), {**given, **flags}, claims)
 
 
 def _deployed(

@@ -22,9 +22,9 @@ from swarmlet.cli.errors import CliError, fail_with, for_each
 from swarmlet.cli.framework.command import Command, Flag, usage_line
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import detach_flag, quiet_flag
+from swarmlet.cli.losses import ALLOW_FLAG, Warnings, allow_flag, losses_of, refuse_data_loss
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import print_each, resolve_files, warn
-from swarmlet.cli.second_writers import SecondWriters
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
 
@@ -61,7 +61,8 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     lookup = Lookup(image, container.pull_auth)
     resolve(client, lookup, send_request=not given["no_resolve_image"])
     lookup.found.apply_to(spec.task_template)
-    response = client.create(spec)
+    Warnings().announce(losses_of(client, specs=[spec]))
+    response = client.create(spec, losses_shown=True)
     warn((*lookup.warnings, *response.warnings))
     click.echo(response.service_id)
     created = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
@@ -80,24 +81,21 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     options: GlobalOptions = ctx.obj
     errors: list[str] = []
     scaled = []
-    writers = SecondWriters()
 
     def edit(found: pb.Service, replicas: int) -> None:
         refusal = "scale can only be used with replicated or replicated-job mode"
-        before = deepcopy(found.spec)
         set_replicas(found.spec.mode, replicas, refusal)
-        writers.confirm_update(found.spec, before)
 
     client = options.connect()
     for reference, text in desired:
         try:
-            response = client.update(pb.Service, reference, partial(edit, replicas=parse_uint(text)))
+            response = _update(client, reference, partial(edit, replicas=parse_uint(text)))
         except ValueError as error:
             errors.append(f"{reference}: replicas {error}: write {reference}=3")
         except CliError as error:
             errors.append(f"{reference}: {error}")
         else:
-            warn(warning for warning in response.warnings if warning not in writers.accepted)
+            warn(response.warnings)
             click.echo(f"{reference} scaled to {int(text)}")
             scaled.append(response.service)
     try:
@@ -138,10 +136,9 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     lookup = None
     typed = dict(given)
     in_vain: list[str] = []
-    writers = SecondWriters()
 
     def edit(found: pb.Service) -> None:
-        spec, before = found.spec, deepcopy(found.spec)
+        spec = found.spec
         in_vain[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
             for flag, position in unmatched_removals(spec, given)
@@ -154,8 +151,6 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
             container.pull_auth = lookup.login
         elif given["with_registry_auth"]:
             container.pull_auth = _credentials(container.image, given)
-        if not given["dry_run"]:
-            writers.confirm_update(spec, before)
 
     client = options.connect()
     require_options_level(client, given["route_add"])
@@ -173,12 +168,8 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         preview.warnings[:0] = (*warnings, *sorted(in_vain))
         show_preview(preview, given)
         return
-    if given["rollback"]:
-        response = client.update(pb.Service, args[0], rollback="previous")
-    else:
-        response = client.update(pb.Service, args[0], edit)
+    response = _roll_back(client, args[0]) if given["rollback"] else _update(client, args[0], edit)
     warn((*warnings, *sorted(in_vain)))
-    response.warnings[:] = [warning for warning in response.warnings if warning not in writers.accepted]
     _report(client, args[0], response, given)
 
 
@@ -195,15 +186,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Revert changes to a service's configuration"""
     client = options.connect()
-    if given["to"] is None:
-        response = client.update(pb.Service, args[0], rollback="previous")
-    else:
-        # It says why a swarm has no history; an older leader would only call the option unknown.
-        listed = client.read(client.control.ListRevisions, pb.ListRevisionsRequest(reference=args[0]))
-        if listed.revisions[-1].number == given["to"]:
-            warn([f"revision {given['to']} is the current one, so nothing changes"])
-        response = client.update(pb.Service, args[0], rollback="revision", revision=given["to"])
-    _report(client, args[0], response, given)
+    _report(client, args[0], _roll_back(client, args[0], given["to"]), given)
 
 
 @click.command("promote", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
@@ -222,6 +205,7 @@ def promote(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
 
 
 @click.command("restart", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
+@allow_flag
 @detach_flag
 @quiet_flag
 @wait_timeout_flag
@@ -231,6 +215,8 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
 
     def force(found: pb.Service) -> None:
         found.spec.task_template.force_update += 1
+        if not given["allow_data_loss"]:
+            refuse_data_loss(losses_of(client, specs=[found.spec]), ALLOW_FLAG)
 
     client = options.connect()
 
@@ -256,6 +242,43 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
         if found.spec.mode.WhichOneof("mode") == "replicated"
     )
     print_each(args or replicated, lambda reference: client.update(pb.Service, reference, rebalance=True))
+
+
+def _update(client: Client, reference: str, edit: Callable[[pb.Service], None]) -> pb.UpdateServiceResponse:
+    """Updates the service, after saying what that loses. Raises CliError."""
+    warnings = Warnings()
+
+    def announced(found: pb.Service) -> None:
+        edit(found)
+        warnings.announce(losses_of(client, specs=[found.spec]))
+
+    response: pb.UpdateServiceResponse = client.update(pb.Service, reference, announced, losses_shown=True)
+    return response
+
+
+def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.UpdateServiceResponse:
+    """Goes back to a revision, or else to the previous spec, after saying what that loses."""
+    from swarmlet.stack.rollback import rollback_target
+
+    warnings = Warnings()
+    revisions: list[pb.ServiceRevision] = []
+    if number is not None:
+        # It says why a swarm has no history; an older leader would only call the option unknown.
+        request = pb.ListRevisionsRequest(reference=reference)
+        revisions += client.read(client.control.ListRevisions, request).revisions
+        if revisions[-1].number == number:
+            warn([f"revision {number} is the current one, so nothing changes"])
+
+    def announce(found: pb.Service) -> None:
+        spec, notes = rollback_target(found, revisions, number)
+        warnings.give(set(notes) - warnings.given, asks=False)
+        warnings.announce(() if spec is None else losses_of(client, specs=[spec], is_rollback=True))
+
+    way = {"rollback": "previous"} if number is None else {"rollback": "revision", "revision": number}
+    response: pb.UpdateServiceResponse = client.update(
+        pb.Service, reference, announce, losses_shown=True, **way
+    )
+    return response
 
 
 def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] | None) -> Preview:

@@ -24,8 +24,8 @@ from swarmlet.cli.commands.service.flags import parse_env, parse_words
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
+from swarmlet.cli.losses import Warnings
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.second_writers import SecondWriters
 
 _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"
@@ -139,10 +139,11 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
     request = pb.RunTaskRequest(reference=reference, spec=_spec_of(command, given), node=given["node"])
     if given["entrypoint"] is not None:
         request.entrypoint.extend(given["entrypoint"] or [""])
-    client, writers = options.connect(), SecondWriters()
-    if writers.can_ask and not command and not request.entrypoint:
-        writers.confirm(_rerun_warning(client, reference))
-        request.accepts_second_writer = bool(writers.accepted)
+    client, warnings = options.connect(), Warnings()
+    is_rerun = not command and not request.entrypoint
+    if warnings.can_ask and is_rerun and (warning := _rerun_warning(client, reference)):
+        warnings.give([warning], asks=True)
+        request.accepts_second_writer = True
     return _Connection(client, request).run()
 
 

@@ -15,6 +15,7 @@ from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
 from swarmlet.cli.framework.command import Group, Lazy
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
+from swarmlet.cli.losses import Warnings, losses_of
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.requests import filters_of, print_each
@@ -205,4 +206,10 @@ def inspect_service(
 def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
     """Remove one or more services"""
     client = options.connect()
-    print_each(args, lambda reference: client.remove(pb.Service, client.get(pb.Service, reference).id))
+
+    def remove(reference: str) -> None:
+        service_id = client.get(pb.Service, reference).id
+        Warnings().announce(losses_of(client, removed_service_ids=[service_id]))
+        client.remove(pb.Service, service_id)
+
+    print_each(args, remove)

@@ -13,13 +13,14 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import show_preview
 from swarmlet.cli.images import put_images
+from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.output.screen import display_for
-from swarmlet.cli.second_writers import SecondWriters
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.deployment import Deployment
+from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import make_plan
 from swarmlet.stack.preview import preview_plan
 from swarmlet.stack.state import read_state
@@ -47,13 +48,13 @@ def deploy_stack(
             by_resolution.setdefault(when, []).append(change.spec)
     for when, specs in by_resolution.items():
         put_images(client, specs, state.services, {**given, "resolve_image": when})
+    losses = result_of(losses_of_plan(cluster, plan))
+    if stack.is_project and not given["allow_data_loss"]:
+        refuse_data_loss(losses, ALLOW_FLAG)
     if given["dry_run"]:
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return
-    writers = SecondWriters()
-    for change in plan.services:
-        if change.current is not None:
-            writers.confirm_update(change.spec, change.current.spec)
+    Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
     for name, node in (claims or {}).items():
         click.echo(f"Claiming volume {name} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))

@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.losses import Warnings, losses_of
 from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.requests import kind_of, stack_filter
 from swarmlet.cli.values import short_id
@@ -30,6 +31,8 @@ def remove_stacks(
     networks be removed. With `detach`, or while a node with tasks on them is down, they are left to another
     `stack rm`.
     """
+    services = [service.id for stack in stacks for service in client.find(pb.Service, stack_filter(stack))]
+    Warnings().announce(losses_of(client, removed_service_ids=services))
     unclean: dict[str, str] = {}
     networks: dict[str, Sequence[pb.Network]] = {}
     for stack in stacks:

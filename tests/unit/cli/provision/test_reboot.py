@@ -117,7 +117,7 @@ def test_a_leader_that_does_not_honour_shutdowns_is_refused(cluster, hosts):
 def test_services_that_wait_for_their_node_are_named_first(cluster, hosts):
     result = cluster.run(*REBOOT_ALL)
 
-    assert result.stderr.startswith("Pinned to two, and stopped until it is back: db\n")
+    assert result.stderr.startswith("service db stops, and waits for two, which has its data")
     assert hosts.restarted == IN_ORDER
 
 

@@ -109,7 +109,7 @@ async def test_other_service_that_writes_to_a_single_writers_volume_gets_a_warni
 
     warnings = await warnings_of(desk, other)
 
-    assert ["other also writes to the local volume data" in each for each in warnings] == [True] * warns
+    assert ["and other would both write to volume data" in each for each in warnings] == [True] * warns
     assert set(warnings) <= set(announced)
 
 

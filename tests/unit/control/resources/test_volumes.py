@@ -140,9 +140,10 @@ async def test_draining_and_removing_a_node_name_its_volumes():
     drained = await desk.control.update_node(drain)
     removed = await desk.control.remove_node(pb.RemoveNodeRequest(node_id="a", force=True))
 
-    for pinned, unpinned in (drained.warnings, removed.warnings):
-        assert pinned.startswith("the node has the pinned volume logs, whose tasks wait")
-        assert unpinned == "the node has the volume data, whose tasks start elsewhere without their data"
+    (unpinned,), (pinned, also_unpinned) = drained.warnings, removed.warnings
+    assert pinned.startswith("a has the only current copy of the pinned volume logs, whose tasks would wait")
+    for warning in (unpinned, also_unpinned):
+        assert warning.startswith("service db would start on another node, without its volume data on a")
 
 
 async def test_claim_for_a_host_that_is_still_to_join_replaces_only_another_such_claim():

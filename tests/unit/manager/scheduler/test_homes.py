@@ -51,11 +51,10 @@ def test_a_slots_next_task_goes_where_its_volume_is() -> None:
 @pytest.mark.parametrize(
     "service",
     [
-        a_database(sticky=False),
         a_database(pb.Mount(type=pb.MOUNT_TYPE_VOLUME, target="/data")),
-        a_database(pb.Mount(type=pb.MOUNT_TYPE_BIND, source="/srv", target="/data")),
+        a_database(pb.Mount(type=pb.MOUNT_TYPE_BIND, source="/run/docker.sock", target="/data")),
     ],
-    ids=["not asked for", "anonymous volume", "no volume"],
+    ids=["anonymous volume", "socket of the node"],
 )
 def test_a_task_without_a_volume_to_go_back_to_goes_where_most_room_is(service: pb.Service) -> None:
     with Cluster(a_node("a"), a_node("b"), service) as cluster:
@@ -67,6 +66,23 @@ def test_a_task_without_a_volume_to_go_back_to_goes_where_most_room_is(service: 
         cluster.run(10)
 
         assert homes(cluster) != before
+
+
+@pytest.mark.parametrize(
+    "service",
+    [a_database(sticky=False), a_database(pb.Mount(type=pb.MOUNT_TYPE_BIND, source="/srv", target="/data"))],
+    ids=["unpinned volume", "path of the node"],
+)
+def test_a_task_goes_back_to_its_data_unasked_while_that_node_can_take_it(service: pb.Service) -> None:
+    with Cluster(a_node("a"), a_node("b"), service) as cluster:
+        cluster.run(1)
+        before = homes(cluster)
+        fill(cluster, before[1])
+
+        cluster.report(cluster.running("db")[0], pb.TASK_STATE_FAILED)
+        cluster.run(10)
+
+        assert homes(cluster) == before
 
 
 def test_it_goes_elsewhere_if_its_node_stays_away_for_five_minutes_and_stays_there() -> None:

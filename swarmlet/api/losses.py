@@ -1,0 +1,14 @@
+"""How the losses of a change are shown, and which of them stop a command. `store.losses` finds them."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+
+def loses_data(loss: pb.Loss) -> bool:
+    """Whether data is destroyed or abandoned. Commands that Docker does not have refuse that."""
+    return loss.kind in (pb.LOSS_KIND_LEFT_BEHIND, pb.LOSS_KIND_SECOND_WRITER, pb.LOSS_KIND_EMPTY_VOLUME)
+
+
+def describe_loss(loss: pb.Loss) -> str:
+    return f"{loss.text}: {loss.remedy}" if loss.remedy else loss.text

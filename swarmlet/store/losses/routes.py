@@ -1,0 +1,47 @@
+"""The paths that lose their access rules when services change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.routes.older_nodes import is_guarded
+from swarmlet.api.routes.spec import route_name
+from swarmlet.store.routes import all_routes, route_for
+from swarmlet.store.tables import Tables
+
+
+def opened_paths(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.Loss]:
+    """Yields each path that had access rules, and that leads to the same tasks without any afterwards."""
+    if not any(_has_new_routes(view, spec) for spec in change.specs):
+        return
+    changed = {spec.name for spec in change.specs}
+    before, after, had, has = {}, {}, {}, {}
+    for route, owner in all_routes(view):
+        name = route_name(route)
+        before[name], had[name] = route, owner.spec.name
+        if owner.spec.name not in changed and owner.id not in change.removed_service_ids:
+            after[name], has[name] = route, owner.spec.name
+    if not any(map(is_guarded, before.values())):
+        return
+    for spec in change.specs:
+        for route in spec.endpoint_spec.routes:
+            after[route_name(route)], has[route_name(route)] = route, spec.name
+    for name, route in sorted((before | after).items()):
+        if before.get(name) == after.get(name):
+            continue
+        old, new = (route_for(route.host, route.path, routes) for routes in (before, after))
+        if old is None or new is None or not is_guarded(old) or is_guarded(new) or new.options.redirect_to:
+            continue
+        service, former = has[route_name(new)], had[route_name(old)]
+        # A route that keeps its name is the same page, also if it moves to another service.
+        is_renamed = view.services.by_name(service) is None and former not in has.values()
+        if service == former or is_renamed or route_name(new) == route_name(old):
+            through = "" if route_name(new) == name else f", through the route {route_name(new)}"
+            text = f"route {name} loses its access rules, and is open to everybody{through}"
+            yield pb.Loss(kind=pb.LOSS_KIND_PATH_OPENS, service=service, text=text)
+
+
+def _has_new_routes(view: Tables, spec: pb.ServiceSpec) -> bool:
+    current = view.services.by_name(spec.name) or pb.Service()
+    return spec.endpoint_spec.routes != current.spec.endpoint_spec.routes

@@ -1,0 +1,280 @@
+"""An operator who runs a database from checkouts of a project, and looks after its servers.
+
+Every command is judged by the `ledger`: it may lose rows only with a flag, or after a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, cast
+from unittest import mock
+
+import yaml
+
+from swarmlet import version
+from swarmlet.api import pb, taskstate
+from swarmlet.cli.provision import remove
+from swarmlet.cli.provision.host import Host
+from swarmlet.cli.remote import session
+from swarmlet.store.watch import Change
+from tests.sim import lockstep
+from tests.sim.clusterworld import ClusterWorld
+from tests.sim.ledger import TARGET, DatabaseEngine, Ledger
+from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
+from tests.sim.schedule import Step
+from tests.sim.terminal import Result
+
+STACK = "shop"
+HOME = "w0"
+"""Where the database first runs."""
+REBOOT_SECONDS = 20.0
+"""Long enough for tasks to move, as they do when a host shuts down."""
+_FLAGS = {"--allow-data-loss", "--force"}
+_OURS_ALONE = (
+    "compose up",
+    "node reboot",
+    "node upgrade",
+    "node rm --uninstall",
+    "service restart",
+    "secret update",
+)
+_ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+
+@dataclass(frozen=True)
+class Checkout:
+    """The project's files on somebody's computer."""
+
+    mount: str = ""
+    """The source of /data; empty for none."""
+    has_files: bool = False
+    """Whether a folder that it mounts has a file here."""
+    name: str = "db"
+    image: str = "db:1"
+    replicas: int = 1
+    constraint: str = ""
+    order: str = "stop-first"
+    has_backup: bool = False
+
+    def write(self, directory: Path) -> None:
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+        (directory / "password").write_text("secret")
+        if self.has_files and self.mount.startswith("./"):
+            (directory / self.mount).mkdir()
+            (directory / self.mount / "settings.ini").write_text("[database]")
+        rollout = {"monitor": "1s", "order": self.order}
+        service = {
+            "image": self.image,
+            "restart": "always",
+            "secrets": ["password"],
+            "volumes": [f"{self.mount}:{TARGET}"] if self.mount else [],
+            "deploy": {
+                "replicas": self.replicas,
+                "placement": {"constraints": [self.constraint] if self.constraint else []},
+                "update_config": rollout,
+                "rollback_config": dict(rollout),
+            },
+            "x-swarmlet": {"backup": {"cron": "0 3 1 1 *", "stop": True}} if self.has_backup else {},
+        }
+        content = {
+            "services": {self.name: service},
+            "secrets": {"password": {"file": "./password"}},
+            "volumes": {"data": {}, "other": {}},
+        }
+        (directory / "compose.yaml").write_text(yaml.safe_dump(content))
+
+
+@dataclass(frozen=True)
+class Outcome:
+    result: Result
+    has_changed: bool
+    warnings: list[str]
+    """Those that were printed before the first change."""
+
+
+class ProjectOperator(Operator):
+    def __init__(self, world: ClusterWorld, directory: Path, rng: random.Random) -> None:
+        super().__init__(world, directory, rng)
+        self.ledger = Ledger(world.invariants.violation)
+        self.ledger.engines = [cast(DatabaseEngine, host.engine) for host in world.hosts.values()]
+        for engine in self.ledger.engines:
+            engine.ledger = self.ledger
+        self.checkout = Checkout()
+        """The one that was deployed last."""
+        self.outcomes: list[Outcome] = []
+        self._gone: set[str] = set()
+        self._patches = ExitStack()
+        self._patches.enter_context(self._hosts_without_ssh())
+
+    def close(self) -> None:
+        self._patches.close()
+        self.world.close()
+
+    async def carry_out(self, step: Step, faults: list[Step]) -> None:
+        self._begin_faults(faults)
+        await getattr(self, step.act)(**step.args)
+
+    async def finish(self) -> None:
+        """Whatever has happened, the last files must run again, with all rows."""
+        await self._end_faults()
+        await self._activate_nodes()
+        await self.up("--remove-orphans")
+        if not self.ledger.is_served():
+            self.world.invariants.violation("the database does not serve its rows although nothing is broken")
+
+    # ---- steps
+
+    async def start(self, *, by_stack: bool = False, **files: Any) -> None:
+        """Deploys the database on HOME, and then gives the scheduler a reason to prefer the other nodes."""
+        others = [name for name in self.world.hosts if name != HOME]
+        for name in others:
+            await self._run("node", "update", "--availability", "pause", name)
+        await self._run("node", "update", "--label-add", "db=true", HOME)
+        await self._run(
+            "service", "create", "-d", "--no-resolve-image", "--name=load", "--replicas=2", "load"
+        )
+        await (self.deploy if by_stack else self.up)(**files)
+        await self._activate_nodes()
+        self.outcomes.clear()
+
+    async def up(self, *flags: str, **edits: Any) -> None:
+        project = ["--project-directory", str(self._directory / STACK), "-f", self._file]
+        await self._deploy(edits, "compose", *project, "up", "--pull=never", "--force", *flags)
+
+    async def up_with(self, flags: list[str], **edits: Any) -> None:
+        await self.up(*flags, **edits)
+
+    async def deploy(self, *flags: str, **edits: Any) -> None:
+        await self._deploy(edits, "stack", "deploy", "--resolve-image=never", "-c", self._file, *flags, STACK)
+
+    async def command(self, line: str) -> Outcome:
+        """Runs a command in which DB stands for the database's service, and HERE for its node."""
+        nodes = [task.node_id for task, _ in self.ledger.servers()] or [HOME]
+        line = line.replace("DB", f"{STACK}_{self.checkout.name}").replace("HERE", nodes[0])
+        return await self._judged(
+            line.replace("FILE", self._file).replace("WAIT", " ".join(WAIT_TIMEOUT)).split()
+        )
+
+    async def drain(self) -> None:
+        await self.command("node update --availability drain HERE")
+        await self._activate_nodes()
+        await self._settle()
+
+    async def remove_node(self, *, moves_first: bool) -> None:
+        """Removes the database's node, if it is a worker and not the last one."""
+        workers = [node.id for node in self._view.nodes if node.spec.role == pb.NODE_ROLE_WORKER]
+        nodes = [task.node_id for task, _ in self.ledger.servers() if task.node_id in workers]
+        if len(workers) < 2 or not nodes:
+            return
+        for claim in list(self._view.volume_claims) if moves_first else ():
+            if claim.spec.node_id == nodes[0]:
+                target = min(set(workers) - {nodes[0]})
+                await self.command(f"volume move WAIT {claim.spec.name} {target}")
+        await self.command(f"node rm --uninstall WAIT {nodes[0]}")
+        if self._view.nodes.get(nodes[0]) is not None:
+            await self._activate_nodes()
+
+    # ---- parts of steps
+
+    @property
+    def _file(self) -> str:
+        return str(self._directory / STACK / "compose.yaml")
+
+    async def _deploy(self, edits: dict[str, Any], *words: str) -> None:
+        checkout = replace(self.checkout, **edits)
+        checkout.write(self._directory / STACK)
+        self._tell(f"checks out: {checkout}")
+        outcome = await self._judged([*words, *WAIT_TIMEOUT])
+        if outcome.has_changed or not outcome.result.status:
+            self.checkout = checkout
+
+    async def _judged(self, words: list[str]) -> Outcome:
+        """Runs the command, and waits for what follows from it."""
+        ledger, before = self.ledger, []
+        line = " ".join(word for word in words if word.isalpha() or word == "--uninstall")
+        flags = _FLAGS.intersection(words) - ({"--force"} if words[0] == "compose" else set())
+
+        def hear(change: Change) -> bool:
+            is_spec = change.old is None or change.new is None or change.old.spec != change.new.spec
+            if not before and isinstance(change.current, pb.Service | pb.Node) and is_spec:
+                # The command runs, so this is its output so far.
+                printed = getattr(getattr(sys.stderr, "buffer", None), "getvalue", bytes)().decode()
+                before.append([each for each in printed.splitlines() if each.startswith("WARNING: ")])
+                is_announced = any("without" in each or "destroy" in each for each in before[0])
+                ledger.is_loss_allowed |= bool(flags) or (is_announced and not line.startswith(_OURS_ALONE))
+            return False
+
+        ledger.write()
+        with self.world.invariants.truth.watching(hear):
+            result = await self._run(*words)
+        await self._settle()
+        # A loss that was allowed may come with a later start, if no server runs now.
+        ledger.is_loss_allowed &= not ledger.is_served()
+        self.outcomes.append(Outcome(result, bool(before), before[0] if before else []))
+        return self.outcomes[-1]
+
+    async def _settle(self) -> None:
+        await asyncio.sleep(1.5)
+        await self.world.until(self._is_steady, SETTLE_SECONDS, poll_seconds=0.5)
+
+    def _is_steady(self) -> bool:
+        """Whether each task runs, has ended, or waits for a node, and has said why."""
+
+        def is_at_rest(task: pb.Task) -> bool:
+            is_waiting = task.status.state == pb.TASK_STATE_PENDING and bool(task.status.err)
+            is_over = not taskstate.is_desired(task) and (
+                task.node_id in self._gone or not taskstate.is_occupying(task)
+            )
+            return is_waiting or is_over or taskstate.is_running(task)
+
+        tasks = list(self._view.tasks)
+        is_rolling = any(service.update_status.state in _ROLLING for service in self._view.services)
+        is_stuck = any(task.status.state == pb.TASK_STATE_PENDING for task in tasks)
+        return self._are_nodes_up() and all(map(is_at_rest, tasks)) and (is_stuck or not is_rolling)
+
+    @contextmanager
+    def _hosts_without_ssh(self) -> Iterator[None]:
+        world, reboots = self.world, dict.fromkeys(self.world.hosts, 0)
+
+        async def reboot(name: str) -> None:
+            with world.disturbed_for(REBOOT_SECONDS):
+                world.crash(name, power=True)
+            await asyncio.sleep(REBOOT_SECONDS)
+            reboots[name] += 1
+            world.start(name)
+
+        def step(host: Host, name: str, *words: str) -> dict[str, str]:
+            node = host.destination.host
+            if name == "end_boot" and words == (f"boot-{reboots[node]}",):
+                lockstep.block_on(lambda: reboot(node))
+            facts = {"system": "Linux", "venv": "python3", "apt": "yes", "systemd": "yes", "engine": "yes"}
+            return {**facts, "node": f"active,{node},simulated", "boot": f"boot-{reboots[node]}"}
+
+        def uninstall(_options: object, host: Host, **_: object) -> None:
+            self._gone.add(host.destination.host)
+
+        with (
+            mock.patch.object(session, "run", lambda *_, **__: session.Completed(0, b"0 root", "")),
+            mock.patch.multiple(Host, _run=step, copy_release=lambda _: None, activate=lambda _: None),
+            mock.patch.object(remove, "_uninstall", uninstall),
+            mock.patch.object(version, "current", lambda: "1.0.0"),
+        ):
+            yield
+
+    def _are_nodes_up(self) -> bool:
+        ready = [node.id for node in self._view.nodes if node.status.state == pb.NODE_STATE_READY]
+        daemons = [self.world.hosts[name].daemon for name in ready]
+        return (
+            self.world.calm_since <= self.world.time()
+            and self.world.leader() is not None
+            and len(ready) == len(self._view.nodes)
+            and all(daemon and daemon.agent and daemon.agent.is_connected for daemon in daemons)
+        )
