@@ -1,6 +1,7 @@
 """Files of a Compose project that tasks mount: the form and the limits of the configs that hold them.
 
-A small file is a plain config. Anything else is a compressed tar archive, cut into several configs.
+A small file is a plain config. Anything else is a compressed tar archive, cut into several configs. A
+writable folder is a volume too: the node lays the archive with the same target over it.
 """
 
 from __future__ import annotations
@@ -18,11 +19,40 @@ UNPACKED_BYTES_MAX: Final = 100 << 20
 ENTRIES_MAX: Final = 10_000
 PROJECT_BYTES_MAX: Final = 32 << 20
 """Of all configs for mounts. Managers keep them in memory, for each revision."""
+PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
+"""Files that a folder may have and still count as empty."""
+BYTECODE: Final = "__pycache__"
+"""Python makes it again from the files beside it, so it is never data."""
+FOLDER_LABEL: Final = "io.swarmlet.folder"
+"""On the volume of a folder that gets the project's files."""
+DATA_LABEL: Final = "io.swarmlet.folder.data"
+"""On the volume of a folder that gets none, if it lies in another or is for a user; that user."""
+COPIES_LABEL: Final = "io.swarmlet.folder.copies"
+"""On a container whose writable folders were listed as only files: what it writes there is not kept."""
 
 
 def is_project_file(file: pb.FileTarget) -> bool:
     """Whether the target needs more of a node than a plain, read-only config does."""
     return file.writable or file.archive_part > 0
+
+
+def is_folder(mount: pb.Mount) -> bool:
+    """Whether the mount is a volume with a project's files, which holds data only once a task has written."""
+    return mount.type == pb.MOUNT_TYPE_VOLUME and FOLDER_LABEL in mount.volume_options.labels
+
+
+def folder_names(container: pb.ContainerSpec) -> list[str]:
+    return sorted({mount.source for mount in container.mounts if is_folder(mount)})
+
+
+def archive_targets(container: pb.ContainerSpec) -> set[str]:
+    return {config.file.name for config in container.configs if config.file.archive_part}
+
+
+def writable_copies(container: pb.ContainerSpec) -> set[str]:
+    """The targets where each task writes to a copy of its own, as all folders were below feature level 5."""
+    writable = {config.file.name for config in container.configs if config.file.writable}
+    return set() if COPIES_LABEL in container.labels else writable & archive_targets(container)
 
 
 def has_project_files(container: pb.ContainerSpec) -> bool:

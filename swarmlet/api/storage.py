@@ -7,6 +7,7 @@ import re
 from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.volumes import local_mounts
 
 _OF_THE_SYSTEM = re.compile(
@@ -51,10 +52,13 @@ def is_data_path(path: str) -> bool:
 
 
 def storages(spec: pb.TaskSpec) -> list[Storage]:
-    """The named local volumes and the paths of the node in which a task may keep data."""
+    """The named local volumes and the paths of the node in which a task may keep data.
+
+    Whether a project's folder has data is known only to the swarm: `store.volumes.data_storages` adds those.
+    """
     mounts = spec.container_spec.mounts
     paths = (m for m in mounts if m.type == pb.MOUNT_TYPE_BIND and m.source and is_data_path(m.source))
-    return [Storage.of(mount) for mount in (*local_mounts(spec), *paths) if not mount.read_only]
+    return [Storage.of(m) for m in (*local_mounts(spec), *paths) if not (m.read_only or is_folder(m))]
 
 
 def unnamed_storages(task: pb.Task) -> list[Storage]:

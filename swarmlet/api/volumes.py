@@ -10,6 +10,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.ids import id_from
+from swarmlet.api.project_files import is_folder
 
 LOCAL_DRIVERS = ("", "local")
 LOST = " (lost)"
@@ -51,6 +52,10 @@ def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
     return next((mark for mark in node.description.volumes.superseded if mark.name == name), None)
 
 
+def reported_folder(node: pb.Node, name: str) -> pb.ProjectFolder | None:
+    return next((folder for folder in node.description.volumes.folders if folder.name == name), None)
+
+
 def describe_mark(mark: pb.VolumeMark) -> str:
     """Returns a text like "superseded by the copy on worker2 at 2026-03-01 12:00 UTC"."""
     by = f" by the copy on {mark.successor}" if mark.successor else ""
@@ -78,8 +83,11 @@ def local_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
 
 
 def written_volumes(spec: pb.TaskSpec) -> list[str]:
-    """The names, with templates unexpanded, of the local volumes that a task may write to."""
-    return sorted({mount.source for mount in local_mounts(spec) if not mount.read_only})
+    """The names, with templates unexpanded, of the local volumes that a task may write to.
+
+    Not the folders of a project: replicas and services are meant to share those.
+    """
+    return sorted({m.source for m in local_mounts(spec) if not m.read_only and not is_folder(m)})
 
 
 def volume_argument(claim: pb.VolumeClaimSpec) -> str:

@@ -55,6 +55,7 @@ def node_row(node: pb.Node) -> Row:
         "platform": f"{described.platform.os}/{described.platform.architecture}",
         "labels": dict(node.spec.labels),
         "volumes": list(described.volumes.names),
+        "folders": {folder.name: folder.is_written for folder in described.volumes.folders},
         "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
         "unnamed": [
             {"name": each.name, "service": each.service, "target": each.target, "hasData": each.has_data}

@@ -29,13 +29,46 @@ def volume_problems(
     holders: defaultdict[str, list[str]] = defaultdict(list)
     for node in nodes.values():
         for name in node["volumes"]:
-            if name not in node["superseded"]:
+            if name not in node["superseded"] and node["folders"].get(name, True):
                 holders[name].append(node["name"])
+    # The nodes where tasks use each folder of a project that has data.
+    users: dict[str, set[str]] = {
+        n: set() for node in nodes.values() for n in node["folders"] if n in holders
+    }
+    for task in chain.from_iterable(tasks.values() for tasks in tasks_of.values()) if users else ():
+        if task["state"] == "running" and task.get("node") in nodes:
+            for name in users.keys() & task.get("volumes", ()):
+                users[name].add(nodes[task["node"]]["name"])
     for service in at_risk:
         tasks = tasks_of.get(service["id"], {}).values()
         left = [volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed]
-        found = chain(_problems(service, tasks, nodes, holders, claimed), _left_unnamed(service, left))
+        found = chain(
+            _unshared_folders(service, holders, users),
+            _problems(service, tasks, nodes, holders, claimed),
+            _left_unnamed(service, left),
+        )
         yield from islice(found, 1)
+
+
+def _unshared_folders(
+    service: Row, holders: Mapping[str, list[str]], users: Mapping[str, set[str]]
+) -> Iterator[Problem]:
+    for name in service["volumes"]:
+        if name in users and len(users[name].union(holders[name])) > 1:
+            written, using = (", ".join(sorted(each)[:10]) for each in (holders[name], users[name]))
+            yield Problem(
+                WARNING,
+                "volume",
+                service["id"],
+                f"{service['name']} has written to a folder that its nodes do not share",
+                f"Volume {name} has data on {written}, and is used on {using or 'no node'}. "
+                "Each copy is kept, but a task sees only that of its node.",
+                advice=(
+                    f'To run all tasks on one copy: "swarmlet volume claim {name} NODE", then restart the '
+                    'services; "swarmlet volume export --node" gets the others. If the data does not matter, '
+                    "list the folder below x-swarmlet.files."
+                ),
+            )
 
 
 def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:

@@ -2,7 +2,7 @@
 
 This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
 again under a new id, and removes claims that protect no data. It also claims the volumes without a name that
-the tasks of pinned services report.
+the tasks of pinned services report, and the folders of projects to which tasks have written.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.api.taskstate import is_occupying
+from swarmlet.api.project_files import folder_names
+from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.volumes import VolumeKey, is_moving, local_mounts, volume_names
-from swarmlet.manager.orchestrator.tasks import age_order
+from swarmlet.manager.orchestrator.tasks import age_order, stop
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
@@ -24,10 +25,15 @@ from swarmlet.store.volumes import (
     CLAIMS_MAX,
     claim_of,
     claimable_keys,
+    has_replicas,
     is_pinned,
     is_serving,
+    is_unwritten,
+    may_follow,
     placement_of,
+    users_of,
     write_claim,
+    written_copies,
 )
 from swarmlet.store.watch import Change
 
@@ -64,9 +70,8 @@ class VolumeClaims:
         match key:
             case str(name):
                 claims = view.volume_claims.find("name", name)
-                return Plan(
-                    [*filter(None, (_reconcile_claim(view, c) for c in claims)), *_adoptions(view, name)]
-                )
+                reconciled = filter(None, (_reconcile_claim(view, c) for c in claims))
+                return Plan([*reconciled, *_adoptions(view, name), *_gather_folder(view, name, now)])
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
                 slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
@@ -88,11 +93,41 @@ def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
     for task in view.tasks.find("local_volume", name):
         for key in claimable_keys(view, task) if is_serving(view, task) else ():
             nodes[key].add(task.node_id)
-            if key.name == name and is_pinned(view, placement_of(view, task)):
+            is_volume = key.name == name and name not in folder_names(task.spec.container_spec)
+            if is_volume and is_pinned(view, placement_of(view, task)):
                 pinned.add(key)
     for key in sorted(pinned):
         if len(nodes[key]) == 1 and claim_of(view, key) is None and len(view.volume_claims) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
+
+
+def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
+    """Claims the only copy of a project's folder that has data, and stops the tasks on copies without any.
+
+    Replicas that may write on several nodes keep their own copies.
+    """
+    key = VolumeKey(name)
+    users = [task for task in users_of(view, key) if name in folder_names(task.spec.container_spec)]
+    users = [task for task in users if is_desired_up(task) and not task.one_off]
+    if not users or len(written := written_copies(view, name)) != 1:
+        return
+    claim, node = claim_of(view, key), written[0]
+    if claim is None:
+        if len(view.volume_claims) < CLAIMS_MAX and not any(
+            task.node_id != node.id and has_replicas(view, task) and _may_write(task, name) for task in users
+        ):
+            yield _claim(key, view.volume_claims.get(key.claim_id), node.id)
+    elif claim.spec.node_id == node.id and not is_moving(claim):
+        for task in (task for task in users if task.node_id != node.id and is_serving(view, task)):
+            # One that runs once, such as a migration, would not be replaced.
+            runs_once = task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
+            is_replaced = not (runs_once or task.HasField("job_iteration")) and may_follow(view, task, node)
+            if is_replaced and is_unwritten(view, name, task.node_id):
+                yield stop(task.id, now)
+
+
+def _may_write(task: pb.Task, name: str) -> bool:
+    return any(mount.source == name and not mount.read_only for mount in task.spec.container_spec.mounts)
 
 
 def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:

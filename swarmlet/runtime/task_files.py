@@ -126,6 +126,14 @@ class TaskFiles:
                 return base / self.name / task_id
         return None
 
+    def copy_of(self, task: pb.Task, target: str) -> Path | None:
+        """The directory into which the archive for this target was unpacked; None if there is none."""
+        directory = self.on_disk / task.id if self.on_disk is not None else self.directory_of(task.id)
+        for number, (word, reference, _) in enumerate(_wanted(task.spec.container_spec)):
+            if directory is not None and word == "config" and reference.file.name == target:
+                return directory / str(number) if (directory / str(number)).is_dir() else None
+        return None
+
     def remove(self, task_id: str) -> None:
         """Removes the task's files, and the owner's directory with the last of them."""
         self._remove_from_disk(task_id)

@@ -15,7 +15,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.wire import TOO_OLD
-from swarmlet.compose.up.mounts import SOURCE_LABEL
+from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.stack.checks import checked_update

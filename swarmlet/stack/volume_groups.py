@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.volumes import describe_volumes, local_mounts
 
 
@@ -56,7 +57,7 @@ def _pinned_names(spec: pb.ServiceSpec) -> set[str]:
     is_global = spec.mode.WhichOneof("mode") in ("global", "global_job")
     if not placement.pin_volumes or placement.max_replicas == 1 or is_global:
         return set()
-    return {mount.source for mount in local_mounts(spec.task_template) if "{{" not in mount.source}
+    return {m.source for m in local_mounts(spec.task_template) if "{{" not in m.source and not is_folder(m)}
 
 
 def _groups(specs: Iterable[pb.ServiceSpec]) -> list[list[pb.ServiceSpec]]:

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.routes.spec import password_secrets, route_name
 from swarmlet.api.storage import is_data_path
@@ -424,7 +425,8 @@ def data_of(task: pb.Task) -> frozenset[str]:
 
 def _written_by(task: pb.Task, kind: pb.MountType.ValueType) -> Iterator[str]:
     mounts = task.spec.container_spec.mounts
-    return (m.source for m in mounts if m.type == kind and m.source and not m.read_only)
+    # Tasks are meant to share a project's folder; the scheduler knows when it has data.
+    return (m.source for m in mounts if m.type == kind and m.source and not m.read_only and not is_folder(m))
 
 
 def _networks_of_task(task: pb.Task) -> list[str]:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
+from swarmlet.api.project_files import folder_names, is_folder
+from swarmlet.api.storage import Storage, storages
 from swarmlet.api.taskstate import is_running
-from swarmlet.api.volumes import VolumeKey, has_mounts, reported_mark, volume_keys
+from swarmlet.api.volumes import VolumeKey, has_mounts, reported_folder, reported_mark, volume_keys
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
@@ -48,7 +51,63 @@ def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
         # It loads a dump into volumes that are not the service's yet.
         return []
     placement = placement_of(view, task)
-    return [] if ignores_claims(placement) else volume_keys(task, placement)
+    keys = [] if ignores_claims(placement) else volume_keys(task, placement)
+    folders = folder_names(task.spec.container_spec)
+    return [key for key in keys if key.name not in folders or not _has_own_copy(view, task, key)]
+
+
+def _has_own_copy(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
+    """Whether the task cannot share a project's folder with its other users, and so does not wait for it."""
+    if placement_of(view, task).max_replicas and has_replicas(view, task):
+        return True
+    claim = claim_of(view, folder)
+    node = view.nodes.get(claim.spec.node_id) if claim is not None else None
+    if node is None or may_follow(view, task, node):
+        return False
+    # A service that has used that copy never leaves it unasked.
+    return all(other.node_id != node.id for other in view.tasks.find("service", task.service_id))
+
+
+def may_follow(view: Tables, task: pb.Task, node: pb.Node) -> bool:
+    """Whether the task's constraints, and the claims of all its volumes, let it run on the node."""
+    claims = filter(None, (claim_of(view, key) for key in volume_keys(task, placement_of(view, task))))
+    is_allowed = node_matches(task.spec.placement.constraints, node)
+    return is_allowed and all(claim.spec.node_id == node.id for claim in claims)
+
+
+def has_replicas(view: Tables, task: pb.Task) -> bool:
+    """Whether the task's service has several tasks at a time."""
+    mode = (view.services.get(task.service_id) or pb.Service()).spec.mode
+    return not task.slot or max(mode.replicated.replicas, mode.replicated.autoscale.max) > 1
+
+
+def is_unwritten(view: Tables, name: str, node_id: str = "") -> bool:
+    """Whether the volume is a project's folder that holds nothing but the project's files, so no data.
+
+    That is what the node has last reported of its copy; without a node, what all have of theirs.
+    False for every other volume, and for one that no node has.
+    """
+    nodes = [node for node in view.nodes.find("volume", name) if node_id in ("", node.id)]
+    folders = [reported_folder(node, name) for node in nodes]
+    return bool(folders) and all(folder is not None and not folder.is_written for folder in folders)
+
+
+def written_copies(view: Tables, name: str) -> list[pb.Node]:
+    """The nodes whose copy of a project's folder has data: not superseded, nor released and unused."""
+    released = {claim.spec.node_id for claim in view.volume_claims.find("name", name) if claim.spec.released}
+    released -= {task.node_id for task in view.tasks.find("local_volume", name) if is_serving(view, task)}
+    return [
+        node
+        for node in holders_of(view, name)
+        if not (node.id in released or is_unwritten(view, name, node.id) or is_superseded(view, name, node))
+    ]
+
+
+def data_storages(view: Tables, spec: pb.TaskSpec, node_id: str = "") -> list[Storage]:
+    """Where tasks may keep data, with the project's folders that were written to on that node, or any."""
+    folders = (m for m in spec.container_spec.mounts if is_folder(m) and not m.read_only)
+    written = (m for m in folders if any(node_id in ("", node.id) for node in written_copies(view, m.source)))
+    return [*storages(spec), *map(Storage.of, written)]
 
 
 def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:

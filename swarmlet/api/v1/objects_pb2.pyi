@@ -1047,8 +1047,12 @@ class VolumeInventory(_message.Message):
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     UNNAMED_FIELD_NUMBER: _builtins.int
+    FOLDERS_FIELD_NUMBER: _builtins.int
+    KEEPS_FOLDERS_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
+    keeps_folders: _builtins.bool
+    """Whether the daemon can lay a project's files into the engine's volumes."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1057,6 +1061,10 @@ class VolumeInventory(_message.Message):
     def unnamed(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
         """Those of `names` that the engine has named, and that hold data or belong to a pinned service."""
 
+    @_builtins.property
+    def folders(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProjectFolder]:
+        """Those of `names` that hold the files of a project's folder."""
+
     def __init__(
         self,
         *,
@@ -1064,14 +1072,98 @@ class VolumeInventory(_message.Message):
         is_complete: _builtins.bool = ...,
         superseded: _abc.Iterable[Global___VolumeMark] | None = ...,
         unnamed: _abc.Iterable[Global___UnnamedVolume] | None = ...,
+        folders: _abc.Iterable[Global___ProjectFolder] | None = ...,
+        keeps_folders: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete", "names", b"names", "superseded", b"superseded", "unnamed", b"unnamed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folders", b"folders", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "names", b"names", "superseded", b"superseded", "unnamed", b"unnamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeInventory: _TypeAlias = VolumeInventory  # noqa: Y015
+
+@_typing.final
+class ProjectFolder(_message.Message):
+    """A node's copy of a writable folder of a Compose project."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    IS_WRITTEN_FIELD_NUMBER: _builtins.int
+    HAS_FILES_FIELD_NUMBER: _builtins.int
+    CONFLICTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    is_written: _builtins.bool
+    """It has a file that is not as the project sent it, or the node cannot tell."""
+    has_files: _builtins.bool
+    """The project has sent more than empty folders."""
+    @_builtins.property
+    def conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Some paths where the project's new version was held back, because a task has changed them too."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        is_written: _builtins.bool = ...,
+        has_files: _builtins.bool = ...,
+        conflicts: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "has_files", b"has_files", "is_written", b"is_written", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProjectFolder: _TypeAlias = ProjectFolder  # noqa: Y015
+
+@_typing.final
+class FolderRecord(_message.Message):
+    """Stored in such a folder: which of its entries are the project's (see runtime/folder_files.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAID_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    MOUNT_POINTS_FIELD_NUMBER: _builtins.int
+    UID_FIELD_NUMBER: _builtins.int
+    GID_FIELD_NUMBER: _builtins.int
+    HAS_FILES_FIELD_NUMBER: _builtins.int
+    CONFLICTS_FIELD_NUMBER: _builtins.int
+    uid: _builtins.int
+    gid: _builtins.int
+    has_files: _builtins.bool
+    @_builtins.property
+    def laid(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def pending(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What an overlay that has not ended may have put there."""
+
+    @_builtins.property
+    def mount_points(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Digests of paths where containers have other mounts."""
+
+    @_builtins.property
+    def conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        laid: _abc.Iterable[_builtins.str] | None = ...,
+        pending: _abc.Iterable[_builtins.str] | None = ...,
+        mount_points: _abc.Iterable[_builtins.str] | None = ...,
+        uid: _builtins.int = ...,
+        gid: _builtins.int = ...,
+        has_files: _builtins.bool = ...,
+        conflicts: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "gid", b"gid", "has_files", b"has_files", "laid", b"laid", "mount_points", b"mount_points", "pending", b"pending", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FolderRecord: _TypeAlias = FolderRecord  # noqa: Y015
 
 @_typing.final
 class UnnamedVolume(_message.Message):

@@ -5,16 +5,27 @@ from __future__ import annotations
 import gzip
 import io
 import os
+import re
 import stat
 import tarfile
 from collections.abc import Iterator, Set
+from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.api.project_files import ARCHIVE_ROOT, ENTRIES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
+from swarmlet.api.project_files import (
+    ARCHIVE_ROOT,
+    BYTECODE,
+    ENTRIES_MAX,
+    PACKED_BYTES_MAX,
+    PLACEHOLDERS,
+    UNPACKED_BYTES_MAX,
+)
 
-_PLACEHOLDERS = {".gitkeep", ".keep", ".gitignore", ".DS_Store"}
 _DATABASE_FILES = {"PG_VERSION", "ibdata1", "aria_log_control", "WiredTiger", "dump.rdb", "appendonlydir"}
 _SQLITE = b"SQLite format 3\0"
+_CREDENTIALS_BYTES_MAX = 64 << 10
+_BACKUP_PASSPHRASE = re.compile(rb"^SWARMLET_BACKUP_PASSPHRASE=.", re.MULTILINE)
+_PRIVATE_KEY = re.compile(rb"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE)
 _EMPTY_FOLDER = os.stat_result((stat.S_IFDIR | 0o755, *[0] * 9))
 
 Entry = tuple[Path, os.stat_result]
@@ -26,17 +37,35 @@ class CannotSend(Exception):
 
 def is_empty(folder: Path) -> bool:
     """Whether it has only empty folders, and the files that keep such folders in Git. Raises OSError."""
-    return all(stat.S_ISDIR(found.st_mode) or path.name in _PLACEHOLDERS for path, found in _walk(folder))
+    return all(stat.S_ISDIR(found.st_mode) or path.name in PLACEHOLDERS for path, found in _walk(folder))
 
 
-def is_written_by_container(folder: Path, project: Path) -> bool:
-    """Whether it has the files of a database, or only files of other users than the project's owner.
+def has_packed_files(archive: bytes) -> bool:
+    """Whether the result of `pack` is more than an empty folder."""
+    with suppress(tarfile.TarError, EOFError), tarfile.open(fileobj=io.BytesIO(archive)) as packed:
+        return any(not each.isdir() and Path(each.name).name not in PLACEHOLDERS for each in packed)
+    return True
 
-    Raises OSError.
-    """
-    names = {path.name for path in folder.iterdir()} - _PLACEHOLDERS
-    owners = {(folder / name).lstat().st_uid for name in names}
-    return bool(names & _DATABASE_FILES) or owners.isdisjoint({project.stat().st_uid, os.getuid()})
+
+def is_server_data(folder: Path) -> bool:
+    """Whether it has the files of a database server. Raises OSError."""
+    return any(path.name in _DATABASE_FILES for path in folder.iterdir())
+
+
+def has_other_owners(folder: Path, project: Path) -> bool:
+    """Whether all in it belongs to other users than the project's owner. Raises OSError."""
+    owners = {path.lstat().st_uid for path in folder.iterdir() if path.name not in PLACEHOLDERS}
+    return owners.isdisjoint({project.stat().st_uid, os.getuid()})
+
+
+def is_sendable(folder: Path) -> bool:
+    """Whether it can be read and packed within the limits, and has no database at any depth."""
+    with suppress(CannotSend, OSError):
+        entries = list_entries(folder, frozenset())
+        files = (path for path, found in entries if stat.S_ISREG(found.st_mode))
+        has_database = any(path.name in _DATABASE_FILES or is_database(path) for path in files)
+        return not has_database and bool(pack(entries))
+    return False
 
 
 def is_database(file: Path) -> bool:
@@ -44,6 +73,19 @@ def is_database(file: Path) -> bool:
     with file.open("rb") as stream:
         start = stream.read(len(_SQLITE))
     return start == _SQLITE or (not start and file.suffix in (".db", ".sqlite", ".sqlite3"))
+
+
+def find_credentials(entries: list[Entry]) -> tuple[set[Path], set[Path]]:
+    """The files with the credentials of the swarm's backups, and those with a private key. Raises OSError."""
+    backups, keys = set(), set()
+    for path, found in entries:
+        if stat.S_ISREG(found.st_mode) and found.st_size <= _CREDENTIALS_BYTES_MAX:
+            data = path.read_bytes()
+            if _BACKUP_PASSPHRASE.search(data) and path.suffix != ".md":
+                backups.add(path)
+            elif _PRIVATE_KEY.search(data):
+                keys.add(path)
+    return backups, keys
 
 
 def list_entries(source: Path, hidden: Set[Path]) -> list[Entry]:
@@ -73,9 +115,20 @@ def list_entries(source: Path, hidden: Set[Path]) -> list[Entry]:
 def missing_folders(entries: list[Entry], paths: Set[Path]) -> list[Entry]:
     """Entries for those of the folders that Compose would make: a read-only mount cannot get mount points."""
     there = {path for path, found in entries if stat.S_ISDIR(found.st_mode)}
-    return [
-        (path, _EMPTY_FOLDER) for path in sorted(paths) if path.parent in there and not os.path.lexists(path)
-    ]
+    missing = []
+    for path in sorted({step for each in paths for step in (each, *each.parents)}):
+        if path.parent in there and not os.path.lexists(path):
+            there.add(path)
+            missing.append((path, _EMPTY_FOLDER))
+    return missing
+
+
+def without_scratch(entries: list[Entry]) -> list[Entry]:
+    """Leaves out what belongs to this computer's copy of other files: bytecode, and the logs of SQLite."""
+    paths = {str(path) for path, _ in entries}
+    logs = {f"{path}-{suffix}" for path in paths for suffix in ("wal", "shm", "journal")}
+    root = entries[0][0]
+    return [e for e in entries if str(e[0]) not in logs and BYTECODE not in e[0].relative_to(root).parts]
 
 
 def pack(entries: list[Entry]) -> bytes:

@@ -238,8 +238,9 @@ _MOUNT = _extended_record(
 )
 _DEVICE = Record({"source": Text(), "target": Text(), "permissions": Text()}, required=("source",))
 _ENV_FILE = Record({"path": Text(), "required": Switch(), "format": Word(("raw",))}, required=("path",))
+_CHOICES = {"data": Items(Text()), "files": Items(Text())}
 # Volumes are pinned by default here, so false has a meaning.
-_EXTRAS = _extended_record(schema.EXTRAS, pin_volumes=Switch())
+_EXTRAS = _extended_record(schema.EXTRAS, pin_volumes=Switch(), **_CHOICES)
 _SERVICE = _extended_record(
     schema.SERVICE,
     **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), _Unique(Text())),
@@ -277,7 +278,7 @@ FILE = _extended_record(
     schema.FILE,
     services=Merged(_SERVICE),
     networks=Named(_extended_record(schema.NETWORK, enable_ipv4=Switch())),
-    **{schema.EXTENSION: Record({"data": Items(Text()), "files": Items(Text())})},
+    **{schema.EXTENSION: Record(_CHOICES)},
 )
 
 

@@ -12,14 +12,14 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.host_access import parse_device, set_security_options
-from swarmlet.api.project_files import PART_BYTES
+from swarmlet.api.project_files import PART_BYTES, is_folder
 from swarmlet.api.volumes import written_volumes
 from swarmlet.api.writers import single_writer_refusal
 from swarmlet.compose.project import Project
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
-from swarmlet.compose.up.mounts import LOCAL, Mount
 from swarmlet.compose.up.schema import device_request
+from swarmlet.compose.up.sources import LOCAL, Mount
 from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"
@@ -254,8 +254,9 @@ def _set_mount_options(written: Mount, mount: pb.Mount, ignored: set[str]) -> No
 def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
     """Protects the service's data, or else its requests; what the file says stays."""
     task, chosen = spec.task_template, service.get(EXTENSION, {})
-    mounts = task.container_spec.mounts
-    has_data = any(
+    # The swarm protects a folder with the project's files once a task has written to it.
+    mounts = [mount for mount in task.container_spec.mounts if not is_folder(mount)]
+    has_disk = any(
         mount.type == pb.MOUNT_TYPE_VOLUME or (mount.type == pb.MOUNT_TYPE_BIND and not mount.read_only)
         for mount in mounts
     )
@@ -266,7 +267,7 @@ def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
     if (
         is_replicated
         and spec.endpoint_spec.routes
-        and not (has_data or uses_host or chosen.get("pin_volumes"))
+        and not (has_disk or uses_host or chosen.get("pin_volumes"))
     ):
         for key in ("update_config", "rollback_config"):
             if "order" not in service["deploy"].get(key, {}):

@@ -10,7 +10,8 @@ from swarmlet.compose.convert import COMPLETED, HEALTHY, Stack, convert
 from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
-from swarmlet.compose.up.mounts import Deployed, Mount, Mounts
+from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.mounts import Mounts
 from swarmlet.compose.up.names import dns_name, object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.service import (
@@ -20,6 +21,7 @@ from swarmlet.compose.up.service import (
     network_of_mode,
     own_mounts,
 )
+from swarmlet.compose.up.sources import Mount
 from swarmlet.compose.up.support import check_support
 from swarmlet.compose.validation import validate
 
@@ -50,10 +52,9 @@ def translate(application: Application, deployed: Deployed) -> Translation:
         if dependency.get("condition") == COMPLETED
     }
     rewritten = {}
-    for key, written in services.items():
+    for key in services:
         service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
-        service["volumes"], configs = mounts.translate(key, written.get("user", ""))
-        service["configs"] = [*service["configs"], *configs]
+        mounts.translate(key, service)
         service["depends_on"] = _dependencies(application, key)
         _name_login_services(application, service)
     content = {

@@ -20,6 +20,7 @@ from swarmlet.api.backups.databases import DATABASES, Database, in_shell, restor
 from swarmlet.api.backups.dump_text import ClientErrors, DumpContents
 from swarmlet.api.backups.layout import dump_path
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.project_files import COPIES_LABEL, is_folder
 from swarmlet.api.volumes import volume_names
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.resources.restic import Restic
@@ -260,6 +261,12 @@ def _loading_task(
     container = task.spec.container_spec
     container.stop_grace_period_ns = STOP_GRACE_PERIOD_NS
     present = (view.nodes.get(node_id) or pb.Node()).description.volumes.names
+    # In place of a project's folder, the task gets a copy of the files for itself.
+    container.labels[COPIES_LABEL] = ""
+    for mount in list(filter(is_folder, container.mounts)):
+        for config in (config for config in container.configs if config.file.name == mount.target):
+            config.file.writable = not mount.read_only
+        container.mounts.remove(mount)
     for mount in container.mounts:
         name = _local_name(task, mount)
         if name in filled:

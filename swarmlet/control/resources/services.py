@@ -14,6 +14,7 @@ from swarmlet.api.features import (
     DEPLOYMENTS_LEVEL,
     IPV6_PORTS_LEVEL,
     PROJECT_FILES_LEVEL,
+    PROJECT_FOLDERS_LEVEL,
     SECRET_VARIABLES_LEVEL,
     VOLUME_SAFEGUARDS_LEVEL,
     require_feature,
@@ -21,7 +22,7 @@ from swarmlet.api.features import (
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.api.port_targets import is_ipv6_only
-from swarmlet.api.project_files import has_project_files
+from swarmlet.api.project_files import folder_names, has_project_files
 from swarmlet.api.revision import (
     is_held_back,
     is_rotation,
@@ -417,6 +418,8 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
             raise FailedPrecondition(refusal)
     if has_project_files(spec.task_template.container_spec):
         require_feature("mounting files of a project", PROJECT_FILES_LEVEL, view.feature_level)
+    if folder_names(spec.task_template.container_spec):
+        require_feature("a writable folder of a project", PROJECT_FOLDERS_LEVEL, view.feature_level)
     if spec.follow_image_ns:
         require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
     if has_secret_variables(spec.task_template.container_spec):

@@ -24,6 +24,7 @@ from swarmlet.api.backups.layout import DUMP, FILLED_SUFFIX, SCRATCH_SUFFIX, VOL
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.ids import new_id
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.taskstate import is_desired, is_occupying, is_running
 from swarmlet.api.volumes import (
     LOST,
@@ -406,7 +407,9 @@ def written_keys(service: pb.Service) -> list[VolumeKey]:
     task = pb.Task(
         slot=1, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
     )
-    task.spec.container_spec.mounts.extend(mount for mount in local_mounts(template) if not mount.read_only)
+    task.spec.container_spec.mounts.extend(
+        m for m in local_mounts(template) if not (m.read_only or is_folder(m))
+    )
     return volume_keys(task, template.placement)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
 from swarmlet.api.writers import second_writer_warning
 from swarmlet.store.tables import Tables
@@ -101,7 +102,7 @@ def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str
 
 def _mounted(spec: pb.ServiceSpec | None) -> set[str]:
     mounts = local_mounts(spec.task_template) if spec is not None else ()
-    return {mount.source for mount in mounts}
+    return {mount.source for mount in mounts if not is_folder(mount)}
 
 
 def _changes_nodes(spec: pb.ServiceSpec) -> bool:

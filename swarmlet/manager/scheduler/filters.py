@@ -19,9 +19,10 @@ from swarmlet.api.features import (
     DEPLOYMENTS_LEVEL,
     NETWORK_OPTIONS_LEVEL,
     PROJECT_FILES_LEVEL,
+    PROJECT_FOLDERS_LEVEL,
     SECRET_VARIABLES_LEVEL,
 )
-from swarmlet.api.project_files import has_project_files
+from swarmlet.api.project_files import has_project_files, is_folder
 from swarmlet.api.pushed_images import is_pushed, stores_images
 from swarmlet.api.routes.router import is_router, why_no_routes
 from swarmlet.api.secret_variables import has_secret_variables
@@ -102,11 +103,15 @@ def _network_configuration(task: pb.Task) -> Check | None:
     level = max((network.node_feature_level for network in on), default=0)
     level = max(level, PROJECT_FILES_LEVEL if has_project_files(task.spec.container_spec) else 0)
     level = max(level, NETWORK_OPTIONS_LEVEL if templates else 0)
+    has_folders = any(map(is_folder, task.spec.container_spec.mounts))
+    level = max(level, PROJECT_FOLDERS_LEVEL if has_folders else 0)
 
     def check(account: NodeInfo) -> Collection[str]:
         description = account.node.description
         if description.feature_level < level:
             return ["a newer version of Swarmlet"]
+        if has_folders and not description.volumes.keeps_folders:
+            return ["a Docker Engine and a daemon that is root, for a writable folder"]
         known = description.engine.config_networks
         return [f'--config-only network "{name}"' for name in templates if name not in known]
 

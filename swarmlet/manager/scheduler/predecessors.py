@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Iterable
 
 from swarmlet.api import pb
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.storage import storages
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
-from swarmlet.api.volumes import local_mounts, written_names, written_volumes
+from swarmlet.api.volumes import has_mounts, local_mounts, written_names, written_volumes
 from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.tasks import age_order, takes_tasks
+from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import holders_of, ignores_claims, is_superseded, placement_of
 
@@ -43,9 +45,11 @@ def _seeks_another_node(task: pb.Task) -> bool:
 
 def has_to_stop_first(view: Tables, task: pb.Task, node_id: str) -> str:
     """The id of the predecessor that cannot run beside the task on that node; empty if it can."""
-    if task.takes_place_of or not is_exclusive(task):
+    if task.takes_place_of or not (is_exclusive(task) or has_mounts(task)):
         return task.takes_place_of
     old = predecessor_of(view, task)
+    if old is not None and takes_over_data(view, task, old, node_id):
+        return old.id
     placed = pb.Task(node_id=node_id, spec=task.spec, unnamed_volumes=task.unnamed_volumes)
     return old.id if old is not None and exclude_each_other(old, placed) else ""
 
@@ -55,7 +59,8 @@ def previous_node(view: Tables, task: pb.Task) -> str:
 
     Only a task with sticky volumes waits for that node.
     """
-    if not task.slot or task.one_off or not (local_mounts(task.spec) or storages(task.spec)):
+    has_volumes = not all(map(is_folder, local_mounts(task.spec)))
+    if not task.slot or task.one_off or not (has_volumes or storages(task.spec)):
         return ""
     if not task.spec.placement.sticky_volumes:
         return _prepared_on(view, task) or _written_on(view, task)

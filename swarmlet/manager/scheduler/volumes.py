@@ -11,14 +11,17 @@ from functools import cached_property
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.project_files import folder_names
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.api.volumes import SHARED, VolumeKey, describe_mark, expected_node_id, is_moving
+from swarmlet.manager.scheduler.folders import preferred_node, required_node
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
     claim_of,
     claimable_keys,
+    has_replicas,
     is_pinned,
     is_serving,
     is_superseded,
@@ -38,6 +41,7 @@ _NAMES_MAX = 5
 class Binding:
     keys: list[VolumeKey] = field(default_factory=list)
     """The claims that the task makes or follows."""
+    folders: list[str] = field(default_factory=list)
     is_new: bool = False
     """Whether one of them does not exist yet."""
     node_id: str = ""
@@ -47,7 +51,7 @@ class Binding:
     is_expected: bool = False
     """Whether that node has not joined yet."""
     preferred_id: str = ""
-    """The node of a claim that was released."""
+    """The node of a claim that was released, or of the other users of a project's folder."""
     problem: str = ""
     """Why the task can go to no node."""
 
@@ -63,12 +67,18 @@ class Bindings:
         self._view = view
         self._planned: dict[str, dict[int, str]] = {}
         """Node ids by volume name and replica."""
+        self._placed: dict[str, str] = {}
+        """Node ids by the name of a project's folder."""
         self._located: dict[tuple[VolumeKey, str], str | _Undecided] = {}
 
     def of(self, task: pb.Task) -> Binding:
         binding = Binding()
+        folders, unclaimed = folder_names(task.spec.container_spec), []
         for key in claimable_keys(self._view, task):
             claim = claim_of(self._view, key)
+            if claim is None and key.name in folders:
+                unclaimed.append(key.name)
+                continue
             if claim is None and not is_pinned(self._view, placement_of(self._view, task)):
                 continue
             binding.keys.append(key)
@@ -76,9 +86,19 @@ class Bindings:
                 self._bind(binding, key, claim, task)
             except _Undecided as error:
                 return Binding(problem=str(error))
+        for name in unclaimed:
+            if not binding.node_id and (node_id := required_node(self._view, task, name)):
+                binding.node_id = node_id
+                binding.waiting = f"waits for {self._view.hostname(node_id)}, which has its volume {name}"
+        if (folders or binding.is_new) and not binding.preferred_id:
+            binding.preferred_id = preferred_node(self._view, task)
+            if not binding.preferred_id and not (task.node_id or has_replicas(self._view, task)):
+                binding.preferred_id = next(filter(None, map(self._placed.get, folders)), "")
+        binding.folders = folders
         return binding
 
     def plan(self, binding: Binding, node_id: str) -> None:
+        self._placed.update(dict.fromkeys(binding.folders, node_id))
         for key in binding.keys:
             self._planned.setdefault(key.name, {})[key.replica] = node_id
 

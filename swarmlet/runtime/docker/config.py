@@ -7,11 +7,13 @@ swarm's, so that tools that inspect containers find what they expect.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import Any, Final
 
 from swarmlet.api import docker_json, pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.port_targets import is_ipv6_only
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.tasktemplates import container_name, expand_container_spec
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.runtime.environment import secret_variables, task_variables
@@ -171,6 +173,9 @@ def _binding(task: pb.Task, port: pb.PortConfig) -> Json:
 
 def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bool) -> Json:
     """The spec's mounts, and the files."""
+    # The files for a project's folder are laid into its volume.
+    folders = {PurePosixPath(mount.target) for mount in spec.mounts if is_folder(mount)}
+    files = [file for file in files if file.target not in folders]
     # Only the older form of a mount can ask for a label; it cannot name a path with a colon.
     labelled = [file for file in files if with_labels and ":" not in str(file.target)]
     mounts = [docker_json.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]

@@ -27,6 +27,7 @@ from swarmlet.runtime.docker.info import Confinement, confinement_of
 from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks import EngineNetworks
+from swarmlet.runtime.docker.project_folders import ProjectFolders
 from swarmlet.runtime.docker.pushed_images import PushedImages
 from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.docker.unnamed_volumes import UnnamedVolumes
@@ -101,6 +102,7 @@ class Containers:
         self.inventory = Inventory(self.engine)
         self.unnamed_volumes = UnnamedVolumes(self.engine, self.inventory)
         self.files = TaskFiles(owner)
+        self.folders = ProjectFolders(self.engine, self.inventory, self.files, self.confinement)
         self.images = Images(self.engine)
         self.disk = EngineDisk(self._described)
         self.cleanup = ImageCleanup(self.engine, self.disk, owner=owner, remove_task=self.remove)

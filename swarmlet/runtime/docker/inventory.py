@@ -6,8 +6,10 @@ Listed apart from the rest of the description: a volume plugin that hangs holds 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from pathlib import Path
 
 import structlog
 from docker import APIClient
@@ -15,12 +17,16 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import CONFIG_ONLY_DRIVER
+from swarmlet.api.project_files import FOLDER_LABEL
 from swarmlet.api.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.volume_files import is_pinned, read_mark, read_record
+from swarmlet.runtime.folder_files import Folder
 
 NAMES_BYTES_MAX = 32 << 10
 UNNAMED_BYTES_MAX = 64 << 10
+FOLDERS_MAX = 200
+"""Further ones count as written."""
 _FIRST_LIST_TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 1.0
 
@@ -30,7 +36,8 @@ _log = structlog.get_logger(__name__)
 class Inventory:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._current = pb.VolumeInventory()
+        self._current = pb.VolumeInventory(keeps_folders=os.geteuid() == 0)
+        self._folders: dict[Path, Folder] = {}
         self._is_listed: asyncio.Event | None = None
         self._changed: Callable[[], None] = lambda: None
         self._listing = asyncio.Lock()
@@ -48,11 +55,26 @@ class Inventory:
         async with self._listing:
             listed = await self._engine.call_long(APIClient.volumes)
             before = self._current
-            self._current = await asyncio.to_thread(_inventory, listed.get("Volumes") or [])
+            self._current = await asyncio.to_thread(self._with_folders, listed.get("Volumes") or [])
         if self._is_listed is not None:
             self._is_listed.set()
         if self._current != before:
             self._changed()
+
+    def folder(self, directory: Path) -> Folder:
+        """The one object through which the volume's data directory is read and changed."""
+        return self._folders.setdefault(directory, Folder(directory))
+
+    def _with_folders(self, volumes: list[Json]) -> pb.VolumeInventory:
+        inventory = _inventory(volumes)
+        inventory.keeps_folders = self._current.keeps_folders
+        for directory in self._folders.keys() - {Path(each.get("Mountpoint", "")) for each in volumes}:
+            self._folders.pop(directory, None)
+        for volume in sorted(volumes, key=lambda each: each["Name"]):
+            is_folder = FOLDER_LABEL in (volume.get("Labels") or {}) and volume["Name"] in inventory.names
+            if is_folder and len(inventory.folders) < FOLDERS_MAX:
+                inventory.folders.append(self.folder(Path(volume["Mountpoint"])).report(volume["Name"]))
+        return inventory
 
     def _is_reported(self, name: str) -> bool:
         return not ANONYMOUS.fullmatch(name) or name in self._current.names

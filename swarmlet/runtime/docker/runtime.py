@@ -61,7 +61,7 @@ from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
 from swarmlet.runtime.docker.subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker.support import why_unsupported
 from swarmlet.runtime.docker.transfers import Transfers
-from swarmlet.runtime.docker.unnamed_volumes import reported, with_inherited
+from swarmlet.runtime.docker.unnamed_volumes import inside_project_files, reported, with_inherited
 from swarmlet.runtime.docker.volumes import other_writer, reconcile_volumes, reject_superseded
 from swarmlet.util.task_set import first_of, run_to_completion
 
@@ -107,6 +107,7 @@ class DockerRuntime(Containers):
     def follow_volumes(self, changed: Callable[[], None]) -> None:
         """Starts to track the engine's volumes for `describe`; `changed` is called when they change."""
         self._background.begin(self.inventory.follow(changed, self._transfers.remove_leftovers))
+        self._background.begin(self.folders.watch())
 
     def follow_images(self, changed: Callable[[], None]) -> None:
         """Starts to track the engine's pushed images for `describe`; `changed` is called when they change."""
@@ -230,6 +231,8 @@ class DockerController(Controller):
         self._grace_ends: float | None = None
         """In the loop's time; None until the container was told to stop."""
         self._acting: asyncio.Task[Any] | None = None
+        self._renewed = inside_project_files(task)
+        """The targets of unnamed volumes that are not passed on."""
 
     async def prepare(self) -> None:
         with _engine_errors(TaskFailed):
@@ -243,10 +246,12 @@ class DockerController(Controller):
         with _engine_errors(TaskRejected):
             endpoints = await self._runtime.networks.endpoints(self._task)
             if container is None:
+                unowned = await self._runtime.folders.without_owner(self._task)
                 with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
                 container.update_from(await self._runtime.engine.inspect(container.id))
-                await self._runtime.unnamed_volumes.record(self._task, container.inspected)
+                self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
+                await self._runtime.folders.give(unowned, container.inspected)
             if len(endpoints) > 1:
                 await self._act(self._runtime.networks.connect(container.id, endpoints))
 
@@ -260,8 +265,12 @@ class DockerController(Controller):
                 with _engine_errors(TaskFailed):
                     await self._until_only_writer()
                     await reject_superseded(self._runtime.engine, volume_names(self._task))
+                    await self._runtime.folders.start(self._task, container.inspected)
                 with _engine_errors(TaskFailed, "starting container failed: "):
                     await self._act(self._started(container))
+            elif container.is_running:
+                with _engine_errors(TaskFailed):
+                    await self._runtime.folders.start(self._task, container.inspected)
         finally:
             self._begun.set()
         with _engine_errors(TaskFailed):
@@ -337,6 +346,7 @@ class DockerController(Controller):
         )
         if container is not None:
             self._runtime.report_data(self._task, container)
+        await self._runtime.folders.release(self._task, container.inspected if container else {})
         await asyncio.to_thread(self._runtime.files.remove, self._task.id)
 
     async def remove(self) -> None:
@@ -354,7 +364,7 @@ class DockerController(Controller):
             container_id=container.id,
             pid=container.pid,
             exit_code=container.exit_code or 0,
-            unnamed_volumes=reported(self._task, container.inspected),
+            unnamed_volumes=reported(self._task, container.inspected, self._renewed),
         )
 
     def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:

@@ -8,9 +8,10 @@ time also tells the task's files from those that the engine has copied from the 
 from __future__ import annotations
 
 import asyncio
+import os
 import posixpath
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -19,6 +20,7 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.project_files import PLACEHOLDERS, archive_targets
 from swarmlet.api.volumes import ANONYMOUS, inherits_unnamed, is_local
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker import volume_files
@@ -43,19 +45,29 @@ class UnnamedVolumes:
         self._inventory = inventory
         self._lock = asyncio.Lock()
 
-    async def record(self, task: pb.Task, container: Mapping[str, Any]) -> None:
-        """Records the task as the owner of its new container's volumes. Raises SwarmletError."""
+    async def record(self, task: pb.Task, container: Mapping[str, Any]) -> set[str]:
+        """Records the task as the owner of its new container's volumes. Raises SwarmletError.
+
+        Returns the targets of those that only uncover the image's files in a mount of the project's, as for
+        `node_modules`. Passed on, they would hide the files of the next image.
+        """
         is_pinned = inherits_unnamed(task, task.spec.placement)
         inherited = {volume.name for volume in task.unnamed_volumes}
         mounts = list(_mounts(container, inherited))
+        inside, renewed = inside_project_files(task), set()
         for mount in mounts:
             record = _record(container, mount)
-            record.is_pinned, record.has_data = is_pinned, record.name in inherited
+            is_inside = record.target in inside and record.name not in inherited
+            if is_inside and await asyncio.to_thread(_has_files, mount["Source"]):
+                renewed.add(record.target)
+            record.is_pinned = is_pinned and record.target not in renewed
+            record.has_data = record.name in inherited
             # A daemon that may not use the engine's files leaves these volumes to the engine.
             with suppress(OSError):
                 await asyncio.to_thread(volume_files.write_record, _volume(mount), record)
         if mounts and is_pinned:
             await self._inventory.refresh()
+        return renewed
 
     async def report_data(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Reports the volumes to which an ended task has written, and those claimed for its slot."""
@@ -146,9 +158,25 @@ def surplus(records: Iterable[pb.UnnamedVolume]) -> Iterator[pb.UnnamedVolume]:
         yield smallest
 
 
-def reported(task: pb.Task, container: Mapping[str, Any]) -> list[pb.UnnamedVolume]:
-    """The container's unnamed volumes, for its task's status."""
-    mounts = _mounts(container, {volume.name for volume in task.unnamed_volumes})
+def inside_project_files(task: pb.Task) -> set[str]:
+    """The targets of the task's mounts without a source that lie in a mount of a project's files."""
+    spec = task.spec.container_spec
+    outer = tuple(f"{posixpath.normpath(target)}/" for target in archive_targets(spec))
+    return {posixpath.normpath(m.target) for m in spec.mounts if not m.source and m.target.startswith(outer)}
+
+
+def _has_files(directory: str) -> bool:
+    return any(set(files) - PLACEHOLDERS for _, _, files in os.walk(directory))
+
+
+def reported(
+    task: pb.Task, container: Mapping[str, Any], renewed: Collection[str] = ()
+) -> list[pb.UnnamedVolume]:
+    """The container's unnamed volumes, for its task's status; not new ones at the `renewed` targets."""
+    inherited = {volume.name for volume in task.unnamed_volumes}
+    mounts = (
+        m for m in _mounts(container, inherited) if m["Name"] in inherited or m["Destination"] not in renewed
+    )
     found = [pb.UnnamedVolume(name=mount["Name"], target=mount["Destination"]) for mount in mounts]
     return sorted(found, key=lambda volume: volume.target)[:REPORTED_MAX]
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
+from swarmlet.api.project_files import folder_names
 from swarmlet.api.storage import Storage, storages, unnamed_storages
 from swarmlet.api.taskstate import is_desired
 from swarmlet.api.volumes import (
@@ -16,16 +17,18 @@ from swarmlet.api.volumes import (
     is_moving,
     volume_argument,
     written_names,
-    written_volumes,
 )
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
     claim_of,
     claimed_keys,
+    data_storages,
+    has_replicas,
     holders_of,
     ignores_claims,
     is_pinned,
     is_superseded,
+    is_unwritten,
     placement_of,
 )
 
@@ -63,18 +66,21 @@ def leaving(
 ) -> Iterator[pb.Loss]:
     """What becomes of the data of a task that cannot stay on its node. `nodes` are all, after the change."""
     name, host, stored = task.service_name, view.hostname(task.node_id), storages(task.spec)
+    folders = {each.source for each in data_storages(view, task.spec, task.node_id) if each not in stored}
     claimed = claimed_keys(view, task)
-    if ignores_claims(placement) or not (stored or claimed or unnamed_storages(task)):
+    if ignores_claims(placement) or not (stored or folders or claimed or unnamed_storages(task)):
         return
     yield from unnamed_left(view, task, placement)
     has_volumes = any(not each.is_path for each in stored)
     is_held = bool(claimed) or (has_volumes and is_pinned(view, placement))
     is_held |= inherits_unnamed(task, placement) and bool(unnamed_storages(task))
+    is_held |= bool(folders) and not has_replicas(view, task)
+    is_held |= bool(stored or folders) and not can_move(view, task, placement, nodes)
     is_sticky = has_volumes and placement.sticky_volumes and not is_held
-    if not is_removed and (is_held or is_sticky or (stored and not can_move(view, task, placement, nodes))):
+    if not is_removed and (is_held or is_sticky):
         later = ". After --sticky-wait it starts elsewhere, without that" if is_sticky else ""
         text = f"service {name} stops, and waits for {host}, which has its data{later}"
-        remedy = '"swarmlet volume move" takes a volume to another node' if is_held else ""
+        remedy = '"swarmlet volume move" takes a volume to another node' if claimed else ""
         yield pb.Loss(kind=pb.LOSS_KIND_WAIT, service=name, text=text, remedy=remedy)
         return
     # Those that are claimed for a removed node are named with the node, whether or not a task runs.
@@ -84,6 +90,9 @@ def leaving(
         if is_removed:
             remedy = f'"swarmlet volume move {min(volumes)} NODE" takes the data to another node'
         yield left_behind(name, describe_volumes(volumes), host, remedy)
+    if folders := folders - {key.name for key in claimed}:
+        remedy = f'"swarmlet volume export --node {host} {min(folders)}" saves what its tasks wrote there'
+        yield left_behind(name, describe_volumes(folders), host, remedy)
     for path in (each for each in stored if each.is_path):
         keep = f"the constraint node.hostname=={host} keeps it with its data"
         remedy = "copy that to another node, and constrain the service to it" if is_removed else keep
@@ -153,19 +162,18 @@ def _volumes_of_removed(view: Tables, node: pb.Node) -> Iterator[pb.Loss]:
         if not claim.spec.released and (claim.has_data or name in names or is_moving(claim)):
             text = f"{host} has the only current copy of the pinned volume {name}, whose tasks would wait"
             yield loss(text, name, volume_argument(claim.spec))
-    in_use = {
-        name for task in view.tasks.find("node", node.id) if is_replica(task) for name in written_names(task)
-    }
+    tasks = list(filter(is_replica, view.tasks.find("node", node.id)))
+    in_use = {n for task in tasks for n in (*written_names(task), *folder_names(task.spec.container_spec))}
     only_here = {
         name
         for name in names - in_use
         if not view.volume_claims.count("name", name)
         and len(holders_of(view, name)) == 1
-        and not is_superseded(view, name, node)
+        and not (is_superseded(view, name, node) or is_unwritten(view, name))
     }
     unused = set(only_here)
     for service in view.services if only_here else ():
-        for name in only_here.intersection(written_volumes(service.spec.task_template)):
+        for name in only_here & {each.source for each in data_storages(view, service.spec.task_template)}:
             unused.discard(name)
             if not ignores_claims(service.spec.task_template.placement):
                 yield loss(

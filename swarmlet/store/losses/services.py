@@ -23,7 +23,7 @@ from swarmlet.store.losses.nodes import (
     unnamed_left,
 )
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claimed_keys, ignores_claims, is_pinned
+from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned
 
 
 def of_services(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.Loss]:
@@ -72,7 +72,7 @@ class _Plan:
             self._users = {}
             stored = {s.spec.name: s.spec for s in self.view.services if s.spec.name not in self.removed}
             for spec in (stored | self.specs).values():
-                for place in {each.place for each in storages(spec.task_template)}:
+                for place in {each.place for each in data_storages(self.view, spec.task_template)}:
                     self._users.setdefault(place, []).append(spec)
         return self._users.get(storage.place, ())
 
@@ -196,7 +196,7 @@ def _replaced(plan: _Plan, service: pb.Service, spec: pb.ServiceSpec) -> Iterato
         yield loss("the files that were sent to the nodes", target, '"swarmlet compose up" sends those')
     if ignores_claims(before.placement) and ignores_claims(spec.task_template.placement):
         return
-    for old in storages(before):
+    for old in data_storages(plan.view, before):
         if plan.is_filled(service, old) and not _is_kept(plan, old, mounts, is_renamed=is_renamed):
             yield loss(old, old.target, "keep that mount, or copy the data first")
     for old in sorted({each for task in plan.tasks_of(service) for each in unnamed_storages(task)}):
@@ -220,8 +220,9 @@ def _is_kept(plan: _Plan, old: Storage, mounts: Mapping[str, Storage], *, is_ren
 def _second_writers(plan: _Plan, spec: pb.ServiceSpec, current: pb.Service | None) -> Iterator[pb.Loss]:
     """The services with which this one begins to write to the same data, unless that is intended."""
     is_running = current is not None and not _is_stopped(current.spec)
-    known = {each.place for each in storages(current.spec.task_template)} if current and is_running else set()
-    for storage in () if _is_stopped(spec) else storages(spec.task_template):
+    before = data_storages(plan.view, current.spec.task_template) if current and is_running else ()
+    known = {each.place for each in before}
+    for storage in () if _is_stopped(spec) else data_storages(plan.view, spec.task_template):
         if storage.place in known or ".Service" in storage.source:
             continue
         for other in plan.writers_of(storage):
@@ -244,6 +245,9 @@ def _excludes(plan: _Plan, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage:
         return False
     if other.name in plan.orphans:
         return True
+    if storage not in storages(spec.task_template):
+        # A project's folder, which is meant to be shared.
+        return False
     # The services of a project are single writers unasked, and share their volumes on purpose.
     if {spec.name, other.name} <= plan.project and not _is_same_program(spec, other):
         return False

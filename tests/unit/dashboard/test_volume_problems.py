@@ -10,10 +10,12 @@ from tests.builders import NOW, a_node, a_service, a_task
 CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
 
 
-def titles(*more, holders="ab", left_on="", unnamed=()):
+def titles(*more, holders="ab", left_on="", unnamed=(), written=None):
     nodes = [a_node(name, id=name) for name in "ab"]
     for node in nodes:
         node.description.volumes.names.extend(["data"] if node.id in holders else [])
+        if written is not None and node.id in holders:
+            node.description.volumes.folders.add(name="data", is_written=node.id in written)
     nodes[0].description.volumes.unnamed.extend(unnamed)
     service = a_service("db", replicas=1)
     service.spec.task_template.container_spec.mounts.add(
@@ -31,6 +33,15 @@ def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
     assert titles(holders="b") == []
     assert titles() == ["Volume data of db is on 2 nodes"]
     assert titles(CLAIM) == []
+
+
+def test_folder_of_a_project_is_a_problem_only_if_tasks_do_not_see_its_data():
+    assert titles(written="") == titles(written="b") == []
+    assert (
+        titles(written="a")
+        == titles(written="ab")
+        == ["db has written to a folder that its nodes do not share"]
+    )
 
 
 def test_task_that_left_its_sticky_volume_is_a_problem_while_the_old_data_is_there():

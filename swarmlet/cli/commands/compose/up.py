@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 import click
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.stack.deploy import deploy_stack
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
-from swarmlet.compose.up.mounts import SOURCE_LABEL, Deployed
+from swarmlet.compose.up.deployed import conflict_warnings, find_deployed
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import translate
 from swarmlet.stack.volume_groups import plan_claims
@@ -38,7 +37,9 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
         client = options.connect()
         services = client.find(pb.Service, stack_filter(origin.name))
         volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
-        translation = translate(application, _deployed(client, origin.name, services, volumes))
+        configs, nodes = client.find(pb.Config, stack_filter(origin.name)), client.find(pb.Node)
+        level = client.get(pb.Cluster, None).feature_level
+        translation = translate(application, find_deployed(services, configs, volumes, nodes, level))
     finally:
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
@@ -58,16 +59,6 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
         "resolve_image": _RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
-    claims = plan_claims(stack.services.values(), volumes, client.find(pb.Node))
+    claims = plan_claims(stack.services.values(), volumes, nodes)
     deploy_stack(client, replace(stack, is_project=True), {**given, **flags}, claims)
-
-
-def _deployed(
-    client: Client, stack: str, services: Sequence[pb.Service], volumes: Sequence[pb.Volume]
-) -> Deployed:
-    mounts = [mount for service in services for mount in service.spec.task_template.container_spec.mounts]
-    configs = client.find(pb.Config, stack_filter(stack))
-    return Deployed(
-        volumes={*(volume.name for volume in volumes), *(mount.source for mount in mounts)},
-        sources={config.spec.labels.get(SOURCE_LABEL, "") for config in configs},
-    )
+    warn(map(one_line, conflict_warnings(list(stack.services.values()), client.find(pb.Node))))

@@ -2,14 +2,43 @@
 
 import os
 import random
+import re
 
 import pytest
 
-from swarmlet.api.project_files import PACKED_BYTES_MAX
-from swarmlet.compose.up.mounts import Deployed
+from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.project_files import DATA_LABEL, PACKED_BYTES_MAX
+from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.runtime.project_files import unpack
+from tests.builders import a_node
 from tests.unit.compose.up.projects import translated, write
+
+OLD = Deployed(obstacle="upgrade all managers")
+
+
+def laid(**report):
+    """A swarm that has the volume of ./d, and no service."""
+    return Deployed(
+        volumes={"shop_dir-d"}, folders={"shop_dir-d": pb.ProjectFolder(has_files=True, **report)}
+    )
+
+
+def deployed_by(translation):
+    """A swarm that runs the translation."""
+    stack, node = translation.stack, a_node("a")
+    node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", True
+    services = [pb.Service(spec=spec) for spec in stack.services.values()]
+    for reference in (r for each in services for r in each.spec.task_template.container_spec.configs):
+        reference.config_id = reference.config_name
+    return find_deployed(
+        services, [pb.Config(id=c.name, spec=c) for c in stack.configs], [], [node], FEATURE_LEVEL
+    )
+
+
+def volumes_of(translation, key="web"):
+    return {m.target: re.sub("-[0-9a-f]{6}$", "", m.source) for m in container_of(translation, key).mounts}
 
 
 def mounting(folder, *volumes, files=None, top="", **given):
@@ -54,9 +83,9 @@ def test_folder_arrives_with_modes_and_links_in_several_configs(tmp_path):
     assert (tmp_path / "node/big").read_bytes() == big
     assert (tmp_path / "node/start").stat().st_mode & 0o777 == 0o751
     assert [(each.file.archive_part, each.file.writable) for each in container_of(translation).configs] == [
-        *((1, True), (2, True))
+        *((1, False), (2, False))
     ]
-    assert "What a task writes there is lost" in translation.mounts[0]
+    assert "into volume shop_dir-app. What a task writes there is kept" in translation.mounts[0]
 
 
 def test_only_a_change_of_content_or_mode_changes_the_configs(tmp_path):
@@ -91,13 +120,39 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
         ("./d:/d", {}, {}, "pinned volume shop_dir-d, new and empty"),
         ("./d:/d", {"d/.gitkeep": "", "d/sub/": ""}, {}, "pinned volume shop_dir-d, new and empty"),
         ("./d:/d", {"d/PG_VERSION": "17"}, {}, "new and empty. What the folder has here is NOT sent"),
-        ("./d:/app/uploads", {"d/a.png": ""}, {}, "new and empty. What the folder has here is NOT sent"),
+        ("./d:/app/uploads", {"d/a.png": ""}, {}, "1 file, sent with the service, into volume"),
+        ("./d:/data", {"d/x/a": b"SQLite format 3\0"}, {}, "What the folder has here is NOT sent"),
+        (
+            "./d:/app",
+            {"d/x/a": b"SQLite format 3\0", "d/x/a-wal": ""},
+            {},
+            "1 file, sent with the service, into",
+        ),
+        ("./d:/data", {"d/a": ""}, {"deployed": OLD}, "What the folder has here is NOT sent"),
+        (
+            "./d:/d",
+            {"d/a": ""},
+            {"deployed": OLD},
+            "1 file, sent with the service. What a task writes there is lost when it is replaced: to keep",
+        ),
+        (
+            "./d:/d:ro",
+            {"d/a": ""},
+            {"deployed": laid(is_written=True)},
+            "1 file, sent with the service, into",
+        ),
+        ("./d:/d:ro", {"d/a": ""}, {"deployed": laid()}, "1 file, sent"),
         ("./d:/d", {"d/a": ""}, {"top": "x-swarmlet: {data: [d]}"}, "pinned volume shop_dir-d"),
         ("./d:/d", {"d/a": ""}, {"deployed": Deployed(volumes={"shop_dir-d"})}, "shop_dir-d, as it is"),
-        ("./d:/d", {"d/a": ""}, {}, "1 file, sent"),
+        ("./d:/d", {"d/a": "", "d/__pycache__/a": ""}, {}, "1 file, sent with the service, into volume"),
         ("./d:/data:ro", {"d/a": ""}, {}, "1 file, sent"),
         ("./d:/data", {"d/a": ""}, {"top": "x-swarmlet: {files: [./d/]}"}, "1 file, sent"),
-        ("./d:/d", {"d/dump.rdb": ""}, {"deployed": Deployed(sources={"d"})}, "1 file, sent"),
+        (
+            "./d:/d",
+            {"d/dump.rdb": ""},
+            {"deployed": Deployed(sources={"d": True})},
+            "1 file, sent with the service, into",
+        ),
         ("./d:/d:ro", {}, {}, "an empty folder, since it does not exist here"),
         ("$PWD/d:/d", {"d": ""}, {}, "1 file, sent"),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {o: bind, device: ./d}}}"}, "volume shop_dir-d"),
@@ -109,7 +164,7 @@ def test_what_becomes_of_a_mount(tmp_path, mount, files, given, line):
     translation = mounting(tmp_path, mount, files=files, variables={"PWD": str(tmp_path)}, **given)
 
     assert line in translation.mounts[0]
-    assert bool(container_of(translation).mounts) != bool(container_of(translation).configs)
+    assert bool(container_of(translation).mounts) == (not translation.stack.configs or "into" in line)
     assert bool(translation.stack.configs) == ("1 file" in line or "an empty folder" in line)
 
 
@@ -141,6 +196,102 @@ def test_empty_file_of_a_secret_is_sent_and_an_unused_one_is_not_read(tmp_path):
     translation = translated(tmp_path, text, {"a": ""})
 
     assert [config.file.name for config in container_of(translation).configs] == ["/run/secrets/a"]
+
+
+@pytest.mark.parametrize("mount", ["./d:/d", "./d:/d:ro", "./d/a:/a"])
+@pytest.mark.parametrize("files", [{}, {"d/.gitkeep": ""}], ids=["missing", "empty"])
+def test_a_checkout_without_the_deployed_files_is_refused(tmp_path, mount, files):
+    deployed = deployed_by(mounting(tmp_path / "laptop", mount, files={"d/a": "secret"}))
+
+    with pytest.raises(ComposeError, match=r"was deployed with files, and is .* x-swarmlet.data .*\.files"):
+        mounting(tmp_path / "other", mount, files=files, deployed=deployed)
+    for word in ("data", "files"):
+        top = f"x-swarmlet: {{{word}: [{mount.partition(':')[0]}]}}"
+        mounting(tmp_path / "other", mount, files=files, deployed=deployed, top=top)
+
+
+def test_only_files_that_the_swarm_has_can_be_missing(tmp_path):
+    mounting(tmp_path, "./d:/d:ro", deployed=deployed_by(mounting(tmp_path, "./d:/d:ro")))
+
+    with pytest.raises(ComposeError, match="was deployed with files"):
+        mounting(tmp_path, "./d:/d", deployed=laid())
+
+
+@pytest.mark.parametrize("place", ["web", "top"])
+def test_subfolders_can_be_listed_in_a_service_or_at_the_top(tmp_path, place):
+    lists = {"web": "", "top": "", place: "x-swarmlet: {data: [./wp/a/uploads], files: [./wp/theme]}"}
+    text = f"""
+        services:
+          web: {{image: a, user: "33:34", volumes: ["./wp:/wp"], {lists["web"]}}}
+          nginx: {{image: a, volumes: ["./wp:/www:ro"]}}
+        {lists["top"]}
+        """
+
+    translation = translated(tmp_path, text, {"wp/theme/a": ""})
+
+    assert volumes_of(translation) == {"/wp": "shop_dir-wp", "/wp/a/uploads": "shop_dir-wp-a-uploads"}
+    assert volumes_of(translation, "nginx") == {
+        "/www": "shop_dir-wp",
+        "/www/a/uploads": "shop_dir-wp-a-uploads",
+    }
+    web, nginx = (container_of(translation, key) for key in ("web", "nginx"))
+    assert web.mounts[1].volume_options.labels[DATA_LABEL] == "33:34"
+    assert {config.file.name for config in web.configs} == {"/wp", "/wp/theme"}
+    assert [(c.config_name, c.file.uid) for c in web.configs if c.file.name == "/wp"] == [
+        (c.config_name, c.file.uid) for c in nginx.configs if c.file.name == "/www"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lists", "reason"),
+    [
+        ("{data: [./upload]}", "lists ./upload, which no service mounts"),
+        ("{data: [./d], files: [d]}", "listed below files too"),
+        ("{data: [./d/a]}", "is a file"),
+    ],
+)
+def test_a_list_that_cannot_be_carried_out_is_refused(tmp_path, lists, reason):
+    with pytest.raises(ComposeError, match=f"compose.yaml:2: .*{reason}"):
+        mounting(tmp_path, "./d:/d", files={"d/a": ""}, top=f"x-swarmlet: {lists}")
+
+
+def test_a_service_that_reads_a_subfolder_shares_it_with_its_writer(tmp_path):
+    text = """
+        services:
+          web: {image: a, volumes: [".:/app"], x-swarmlet: {routes: [shop.example.com:80]}}
+          nginx: {image: a, volumes: ["./media:/media:ro"]}
+        """
+
+    translation = translated(tmp_path, text)
+
+    assert volumes_of(translation)["/app/media"] == volumes_of(translation, "nginx")["/media"]
+    web = translation.stack.services["web"]
+    assert web.update_config.order == pb.UPDATE_ORDER_START_FIRST
+    assert not web.task_template.placement.single_writer
+
+
+def test_a_folder_leaves_secrets_behind_and_names_its_private_keys(tmp_path):
+    files = {
+        "db.txt": "secret",
+        "backup.env": "RESTIC_PASSWORD=a\nSWARMLET_BACKUP_PASSPHRASE=b\n",
+        "id": "-----BEGIN OPENSSH PRIVATE KEY-----\n",
+    }
+    top = "secrets: {db: {file: db.txt}}"
+
+    translation = mounting(tmp_path / "shop", ".:/app", files=files, top=top)
+    listed = mounting(tmp_path / "shop", ".:/app", top=f"{top}\nx-swarmlet: {{files: [.]}}")
+
+    assert received(translation, tmp_path / "node") == ["compose.yaml", "id"]
+    assert "without the secrets in backup.env, db.txt, WITH the private key in id" in translation.mounts[0]
+    assert "db.txt" in received(listed, tmp_path / "listed")
+
+
+def test_settings_in_the_home_folder_are_refused_by_a_relative_path_too(tmp_path):
+    write(tmp_path, {".ssh/id": "key", "shared/a": ""})
+    mounting(tmp_path / "shop", "../shared:/shared:ro", variables={"HOME": str(tmp_path)})
+
+    with pytest.raises(ComposeError, match="is in your home folder"):
+        mounting(tmp_path / "shop", "../.ssh:/ssh:ro", variables={"HOME": str(tmp_path)})
 
 
 def _sparse(path):

@@ -1,0 +1,82 @@
+"""What the swarm knows of a project's mounts from earlier deployments. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+
+from swarmlet.api import pb
+from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
+from swarmlet.api.project_files import folder_names
+from swarmlet.compose.up.folders import has_packed_files
+
+SOURCE_LABEL = "io.swarmlet.compose.source"
+"""On the configs of a mount: its source, relative to the project's folder."""
+
+
+@dataclass(frozen=True)
+class Deployed:
+    volumes: Set[str] = frozenset()
+    sources: Mapping[str, bool] = field(default_factory=dict)
+    """The values of SOURCE_LABEL on the configs that services use, and whether those have any file."""
+    folders: Mapping[str, pb.ProjectFolder] = field(default_factory=dict)
+    """The volumes that have got files of the project; true is what holds for any copy."""
+    unnamed: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    """The claimed volumes without a name, by service and target."""
+    obstacle: str = ""
+    """Why writable folders cannot be volumes with the project's files yet; empty if they can."""
+
+
+def find_deployed(
+    services: Sequence[pb.Service],
+    configs: Sequence[pb.Config],
+    volumes: Sequence[pb.Volume],
+    nodes: Sequence[pb.Node],
+    feature_level: int,
+) -> Deployed:
+    """`services` and `configs` are the project's."""
+    containers = [service.spec.task_template.container_spec for service in services]
+    used = {reference.config_id for container in containers for reference in container.configs}
+    sources: dict[str, bool] = {}
+    for spec in (
+        config.spec for config in configs if config.id in used and SOURCE_LABEL in config.spec.labels
+    ):
+        has_files = not spec.name.endswith(".tgz.1of1") or has_packed_files(spec.data)
+        sources[spec.labels[SOURCE_LABEL]] = has_files or sources.get(spec.labels[SOURCE_LABEL], False)
+    folders = {name: pb.ProjectFolder() for container in containers for name in folder_names(container)}
+    for copy in (copy for node in nodes for copy in node.description.volumes.folders):
+        folders.setdefault(copy.name, pb.ProjectFolder()).MergeFrom(copy)
+    return Deployed(
+        volumes={
+            *(volume.name for volume in volumes),
+            *(m.source for each in containers for m in each.mounts),
+        },
+        sources=sources,
+        folders=folders,
+        unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
+        obstacle=_obstacle(nodes, feature_level),
+    )
+
+
+def conflict_warnings(specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node]) -> Iterator[str]:
+    """Yields a warning for each folder in which the deployment has not updated all of the project's files."""
+    users = {name: spec.name for spec in specs for name in folder_names(spec.task_template.container_spec)}
+    for node in nodes:
+        superseded = {mark.name for mark in node.description.volumes.superseded}
+        for copy in node.description.volumes.folders:
+            if copy.conflicts and copy.name in users.keys() - superseded:
+                yield (
+                    f"NOT updated in volume {copy.name} on {node.description.hostname}, because a task has "
+                    f"written there too: {', '.join(copy.conflicts)}. For the project's version, remove the "
+                    f'file in a task, and run "swarmlet service restart {users[copy.name]}"'
+                )
+
+
+def _obstacle(nodes: Sequence[pb.Node], feature_level: int) -> str:
+    ready = [node.description for node in nodes if node.status.state == pb.NODE_STATE_READY]
+    engines = [each for each in ready if each.engine.runtime == "docker"]
+    if feature_level < PROJECT_FOLDERS_LEVEL:
+        return "upgrade all managers"
+    if unable := sorted(each.hostname for each in engines if not each.volumes.keeps_folders):
+        return f"{unable[0]} needs this version of Swarmlet, running as root"
+    return "" if engines else "nodes need a Docker Engine"

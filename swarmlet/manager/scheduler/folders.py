@@ -1,0 +1,78 @@
+"""Where a task goes whose project folder has no claim: to the data, else to the folder's other users.
+
+Only data makes a task wait. `manager.volume_claims` claims a folder once a task has written to it.
+"""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.project_files import folder_names, writable_copies
+from swarmlet.api.taskstate import is_desired_up
+from swarmlet.api.volumes import local_mounts
+from swarmlet.manager.orchestrator.tasks import age_order, takes_tasks
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.volumes import has_replicas, written_copies
+
+
+def required_node(view: Tables, task: pb.Task, name: str) -> str:
+    """The node with what the only replica has written to the folder, or is meant to read; else empty."""
+    if task.one_off or has_replicas(view, task):
+        return ""
+    written, last = written_copies(view, name), _last_of_slot(view, task).node_id
+    if any(node.id == last for node in written):
+        return last
+    fitting = [node.id for node in written if node_matches(task.spec.placement.constraints, node)]
+    return fitting[0] if len(fitting) == 1 and not last else ""
+
+
+def preferred_node(view: Tables, task: pb.Task) -> str:
+    """The node where the task would see the same folder as its slot or other services; else empty.
+
+    The slot's last node comes before the others: it may not have reported the latest writes yet.
+    """
+    names = folder_names(task.spec.container_spec)
+    if task.node_id or task.moves_from:
+        return ""
+    last = _last_of_slot(view, task)
+    written = [node.id for name in names for node in written_copies(view, name)]
+    if last.node_id in written or _replaces_copy(task, last):
+        return last.node_id
+    if not names:
+        return ""
+    if has_replicas(view, task) and not task.one_off:
+        # Replicas are spread, but first over the copies that have data.
+        used = {each.node_id for each in view.tasks.find("service", task.service_id) if is_desired_up(each)}
+        free = sorted(set(written) - used) if not last.node_id else []
+        return free[task.slot - 1] if task.slot <= len(free) else last.node_id
+    users = (user for name in names for user in view.tasks.find("local_volume", name) if is_desired_up(user))
+    ids = (*written, last.node_id, *sorted(user.node_id for user in users))
+    nodes = filter(None, map(view.nodes.get, ids))
+    return next((node.id for node in nodes if takes_tasks(node)), "")
+
+
+def takes_over_data(view: Tables, task: pb.Task, old: pb.Task, node_id: str) -> bool:
+    """Whether the task would write to data in a folder that its predecessor still writes to."""
+    names = folder_names(task.spec.container_spec)
+    if old.node_id != node_id:
+        return False
+    if _replaces_copy(task, old):
+        return True
+    mounts = task.spec.container_spec.mounts
+    written = (mount.source for mount in mounts if mount.source in names and not mount.read_only)
+    # Replicas run beside each other anyway.
+    return not has_replicas(view, task) and any(
+        node.id == node_id for name in written for node in written_copies(view, name)
+    )
+
+
+def _replaces_copy(task: pb.Task, old: pb.Task) -> bool:
+    """Whether the task has a volume where the old one had its own copy; its node passes the data on."""
+    before, after = ({m.target for m in local_mounts(each.spec)} for each in (old, task))
+    copies = tuple(f"{target}/" for target in writable_copies(old.spec.container_spec))
+    return any(f"{target}/".startswith(copies) for target in after - before)
+
+
+def _last_of_slot(view: Tables, task: pb.Task) -> pb.Task:
+    ran = (each for each in view.tasks.find("slot", slot_key(task)) if each.HasField("running_since"))
+    return max(ran, key=age_order, default=pb.Task())

@@ -1,0 +1,62 @@
+"""Keeps what an ended task has written to its own copy of a project's folder, until a volume takes it over.
+
+Swarms below feature level 5 give each task such a copy. Everything blocks, and raises OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from swarmlet.api.project_files import BYTECODE
+from swarmlet.runtime.folder_files import Folder
+
+KEPT_MAX = 20
+"""Copies of one service. The smallest go first: a restart loop must not displace the real data."""
+
+
+def keep(copy: Path, target: str, kept: Path, unpacked_ns: range, mount_points: Collection[str]) -> None:
+    """Moves the task's files from `copy` into `kept`, below the path that they had in the container.
+
+    The project's files were written during `unpacked_ns`, which ends before the task's start.
+    """
+    size_bytes = 0
+    for folder, _, _ in os.walk(copy, topdown=False):
+        for path in Path(folder).iterdir():
+            found, relative = path.lstat(), path.relative_to(copy)
+            is_sent = found.st_ctime_ns < unpacked_ns.stop or found.st_mtime_ns in unpacked_ns
+            is_mount_point = f"/{relative}" in mount_points and not found.st_size
+            if not stat.S_ISDIR(found.st_mode):
+                if is_sent or is_mount_point or BYTECODE in relative.parts:
+                    path.unlink()
+                else:
+                    size_bytes += found.st_size + 1
+            else:
+                with suppress(OSError):
+                    path.rmdir()
+    if size_bytes:
+        place = kept / f"{size_bytes:020}-{copy.parent.name}-{copy.name}" / target.lstrip("/")
+        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy.rename(place)
+        for smallest in sorted(kept.iterdir())[:-KEPT_MAX]:
+            shutil.rmtree(smallest)
+
+
+def hand_over(kept: Path, target: str, folder: Folder) -> list[Path]:
+    """Moves what was kept at that path of the container into the folder. Returns what had no place there."""
+    left = []
+    for copy in sorted(kept.resolve().iterdir(), reverse=True) if kept.is_dir() else ():
+        source = copy / target.lstrip("/")
+        # The task may have made a link of that name.
+        if source.is_dir() and source.resolve() == source:
+            if folder.adopt_copy(source):
+                shutil.rmtree(source)
+            else:
+                left.append(source.rename(kept.with_name(f"{kept.name}+{copy.name}-{os.urandom(4).hex()}")))
+            with suppress(OSError):
+                os.removedirs(source.parent)
+    return left

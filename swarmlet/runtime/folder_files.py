@@ -1,0 +1,340 @@
+"""Lays a project's files over a folder that tasks write to, and tells the project's files from theirs.
+
+What a task has made or changed is never replaced or removed. A record in the folder says which entries are
+the project's, so it follows moves, backups and restores; it has digests for names, as a server may serve it.
+
+Tasks change the folder meanwhile, and may plant links in it. So each step names one entry of an open
+directory, and follows no link. New files are made beside the folder, and renamed into it. Everything blocks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import stat
+import subprocess
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path, PurePosixPath
+from typing import BinaryIO, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from swarmlet.api import pb
+from swarmlet.api.project_files import BYTECODE, PLACEHOLDERS, UNPACKED_BYTES_MAX
+
+RECORD = ".swarmlet-files"
+CONFLICTS_MAX = 5
+_RECORD_BYTES_MAX = 8 << 20
+_CLOCK_TICK_NS = 10**9
+_KEY, _FINGERPRINT = slice(16), slice(48)
+"""An entry's version is the digest of its path, that of its content, and its mode."""
+
+
+class _Entry(NamedTuple):
+    source: Path
+    version: str
+    mode: int
+
+
+class Folder:
+    """The data directory of a volume. Methods raise OSError."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._staging = directory.with_name("swarmlet-staging")
+        self._lock = threading.Lock()
+        self._verified_ns = 0
+        """Files that have not changed since then are known to be the project's."""
+
+    def report(self, name: str) -> pb.ProjectFolder:
+        """Says whether tasks have written to the folder; a folder that cannot be read counts as written."""
+        report = pb.ProjectFolder(name=name, is_written=True)
+        with self._lock, suppress(OSError, RecursionError), _opened(self._directory) as root:
+            record, began_ns = _read_record(root), time.time_ns()
+            report.has_files = record.has_files
+            report.conflicts.extend(path[-200:] for path in record.conflicts[:CONFLICTS_MAX])
+            own = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
+            keys, mount_points = {each[_KEY] for each in own}, set(record.mount_points)
+            for parent, entry, path, found in _files(root):
+                if _key(path) in mount_points and not found.st_size:
+                    continue
+                is_verified = found.st_ctime_ns < self._verified_ns
+                if _key(path) not in keys or not (is_verified or _fingerprint(parent, entry, path) in own):
+                    return report
+            report.is_written, self._verified_ns = False, began_ns - _CLOCK_TICK_NS
+        return report
+
+    def lay(self, files: Path, mount_points: Collection[str], owner: tuple[int, int] | None = None) -> None:
+        """Makes the project's entries those of the directory `files`, by default with its owner.
+
+        Can be repeated after a crash, also with other files.
+        """
+        owner = owner or (files.stat().st_uid, files.stat().st_gid)
+        with self._lock, _opened(self._directory) as root, self._staged():
+            before = _read_record(root)
+            overlay = _Overlay(files, before, self._staging, mount_points, owner)
+            if overlay.is_done:
+                return
+            overlay.stage()
+            intent = pb.FolderRecord(pending=sorted(overlay.changed - set(before.pending)) or ["-"])
+            intent.MergeFrom(before)
+            self._write_record(root, intent, owner)
+            overlay.merge(root, "")
+            self._write_record(root, overlay.record, owner)
+
+    def adopt(self, source: Path, below: PurePosixPath) -> bool:
+        """Moves in what tasks have written at `below` in `source`, on the same file system.
+
+        Returns False if something stays there, because tasks have written to its path here too.
+        """
+        with self._lock, _opened(self._directory) as root:
+            try:
+                with _opened(source, *below.parts) as origin:
+                    own = {version[_FINGERPRINT] for version in _read_record(root).laid}
+                    return _move_entries(origin, root, "", own)
+            except (FileNotFoundError, NotADirectoryError):
+                return True
+
+    def adopt_copy(self, source: Path) -> bool:
+        """Like `adopt`, for a directory that no task uses, on any file system. It is left as it is."""
+        with self._staged("swarmlet-incoming") as incoming:
+            _run("cp", "--archive", "--reflink=auto", "--no-target-directory", source, incoming)
+            _run("sync", "--file-system", incoming)
+            is_whole = self.adopt(incoming, PurePosixPath())
+            _run("sync", "--file-system", incoming)
+        return is_whole
+
+    def give_to(self, uid: int, gid: int) -> None:
+        """Changes the owner of the folder, and of all in it."""
+        for _, folders, files, parent in os.fwalk(self._directory):
+            for name in (".", *folders, *files):
+                os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
+
+    @contextmanager
+    def _staged(self, name: str = "") -> Iterator[Path]:
+        staging = self._staging.with_name(name or self._staging.name)
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir(mode=0o700)
+        # With SELinux, new files get the label of their directory.
+        with suppress(OSError):
+            os.setxattr(staging, "security.selinux", os.getxattr(self._directory, "security.selinux"))
+        try:
+            yield staging
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+
+    def _write_record(self, root: int, record: pb.FolderRecord, owner: tuple[int, int]) -> None:
+        """Replaces the record once all earlier changes are on the disk, and before any later one is."""
+        staged = self._staging / RECORD
+        staged.write_bytes(record.SerializeToString())
+        staged.chmod(0o600)
+        os.chown(staged, *owner)
+        _run("sync", "--file-system", staged)
+        os.rename(staged, RECORD, dst_dir_fd=root)
+        os.fsync(root)
+
+
+class _Overlay:
+    """One pass that compares the project's entries, those of the last pass, and those in the folder."""
+
+    def __init__(
+        self,
+        files: Path,
+        before: pb.FolderRecord,
+        staging: Path,
+        mounts: Collection[str],
+        owner: tuple[int, int],
+    ) -> None:
+        self._before, self._staging = before, staging
+        self._laid = {version[_KEY]: version for version in before.laid}
+        self._own = {version[_FINGERPRINT] for version in (*before.laid, *before.pending)}
+        self._known = {each[_KEY] for each in self._own}
+        self._mount_points = {*map(_key, mounts), *before.mount_points}
+        self._project: defaultdict[str, dict[str, _Entry]] = defaultdict(dict)
+        self.owner = owner
+        self.record = pb.FolderRecord(
+            uid=self.owner[0], gid=self.owner[1], mount_points=sorted(self._mount_points)
+        )
+        self._project[""]["."] = self._read(files, "")
+        versions = {entry.version for entries in self._project.values() for entry in entries.values()}
+        self.changed = versions if before.pending else versions - set(before.laid)
+        is_same = (before.uid, before.gid) == self.owner and before.mount_points == self.record.mount_points
+        self.is_done = is_same and versions == set(before.laid) and not (before.pending or before.conflicts)
+
+    def _read(self, source: Path, path: str) -> _Entry:
+        mode = source.lstat().st_mode
+        for child in source.iterdir() if stat.S_ISDIR(mode) else ():
+            if child.name != RECORD:
+                self._project[f"{path}/"][child.name] = self._read(child, f"{path}/{child.name}")
+        self.record.has_files |= not stat.S_ISDIR(mode) and source.name not in PLACEHOLDERS
+        return _Entry(source, f"{_fingerprint(None, str(source), path)}{mode:o}", mode)
+
+    def stage(self) -> None:
+        for entry in (entry for entries in self._project.values() for entry in entries.values()):
+            if entry.version in self.changed and not stat.S_ISDIR(entry.mode):
+                shutil.copy(entry.source, self._staging / entry.version, follow_symlinks=False)
+                os.chown(self._staging / entry.version, *self.owner, follow_symlinks=False)
+
+    def merge(self, folder: int, path: str, entry: _Entry | None = None) -> None:
+        """Brings the open directory up to date; `entry` is the project's, unless it has dropped it."""
+        if (entry := entry if path else self._project[""]["."]) is not None:
+            self._give(folder, ".", is_new=_key(path) not in self._laid)
+            if entry.version != self._laid.get(_key(path)):
+                os.fchmod(folder, stat.S_IMODE(entry.mode))
+            self.record.laid.append(entry.version)
+        present, wanted = set(os.listdir(folder)), self._project.get(f"{path}/", {})
+        for name in sorted(present | wanted.keys()):
+            if name in wanted or _key(f"{path}/{name}") in self._known:
+                # A database's latest rows may be in its log alone.
+                has_log = f"{name}-wal" in present or f"{name}-journal" in present
+                self._merge_entry(folder, name, f"{path}/{name}", wanted.get(name), has_log=has_log)
+
+    def _merge_entry(self, parent: int, name: str, path: str, new: _Entry | None, *, has_log: bool) -> None:
+        found, last = _fingerprint(parent, name, path), self._laid.get(_key(path), "")
+        is_own, wants_folder = found in self._own and not has_log, new is not None and stat.S_ISDIR(new.mode)
+        is_folder = found == _folder_fingerprint(path)
+        if is_folder and not wants_folder:
+            with _opened(name, parent=parent) as folder:
+                self.merge(folder, path)
+            # Removing a mount point would take the mount from a running container.
+            if is_own and _key(path) not in self._mount_points:
+                with suppress(OSError):
+                    os.rmdir(name, dir_fd=parent)
+                    found = ""
+            is_own = False
+        elif is_own and not is_folder and (new is None or wants_folder):
+            if new is None and _key(path) in self._mount_points:
+                self.record.laid.extend(filter(None, [last]))
+                return
+            os.unlink(name, dir_fd=parent)
+            found = ""
+        if new is None:
+            return
+        if wants_folder and (is_folder or not found):
+            with suppress(FileExistsError):
+                os.mkdir(name, stat.S_IMODE(new.mode), dir_fd=parent)
+            with _opened(name, parent=parent) as folder:
+                if not found:
+                    self._laid.pop(_key(path), None)
+                self.merge(folder, path, new)
+            return
+        if not wants_folder and new.version in self.changed and (is_own or not found):
+            os.rename(self._staging / new.version, name, dst_dir_fd=parent)
+        elif new.version != last and found != new.version[_FINGERPRINT]:
+            if len(self.record.conflicts) < CONFLICTS_MAX:
+                self.record.conflicts.append(os.fsencode(path[1:]).decode(errors="replace"))
+            self.record.laid.extend(filter(None, [last]))
+            return
+        elif found:
+            self._give(parent, name, is_new=False)
+        self.record.laid.append(new.version)
+
+    def _give(self, parent: int, name: str, *, is_new: bool) -> None:
+        """Gives the entry to the project's owner, unless a task has chosen another."""
+        found = os.stat(name, dir_fd=parent, follow_symlinks=False)
+        owner = (found.st_uid, found.st_gid)
+        if owner != self.owner and (is_new or owner == (self._before.uid, self._before.gid)):
+            os.chown(name, *self.owner, dir_fd=parent, follow_symlinks=False)
+
+
+def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> bool:
+    is_whole = True
+    for name in os.listdir(origin):
+        below = f"{path}/{name}"
+        found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
+        if found == moved == _folder_fingerprint(below):
+            with _opened(name, parent=origin) as source, _opened(name, parent=target) as destination:
+                is_whole &= _move_entries(source, destination, below, own)
+        elif not found or (found in own and _folder_fingerprint(below) not in (found, moved)):
+            os.rename(name, name, src_dir_fd=origin, dst_dir_fd=target)
+        else:
+            is_whole &= found == moved and len(found) == _FINGERPRINT.stop
+    return is_whole
+
+
+def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat_result]]:
+    """Yields the directory, name, path and status of each file and link that may be data."""
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.name == BYTECODE or (entry.name == RECORD and not path):
+                continue
+            with suppress(FileNotFoundError):
+                found = entry.stat(follow_symlinks=False)
+                if stat.S_ISDIR(found.st_mode):
+                    with _opened(entry.name, parent=folder) as inner:
+                        yield from _files(inner, f"{path}/{entry.name}")
+                elif stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
+                    yield folder, entry.name, f"{path}/{entry.name}", found
+
+
+def _key(path: str) -> str:
+    return hashlib.sha256(os.fsencode(path)).hexdigest()[_KEY]
+
+
+def _folder_fingerprint(path: str) -> str:
+    return _key(path).ljust(_FINGERPRINT.stop, "/")
+
+
+def _fingerprint(parent: int | None, name: str, path: str) -> str:
+    """Identifies the entry's path, type and content. Empty if it is missing; short if no project has it."""
+    try:
+        mode = os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode
+        if stat.S_ISDIR(mode):
+            return _folder_fingerprint(path)
+        if stat.S_ISLNK(mode):
+            digest = hashlib.sha512(os.fsencode(os.readlink(name, dir_fd=parent)))
+        else:
+            with _regular_file(parent, name, UNPACKED_BYTES_MAX) as file:
+                if file is None:
+                    return "other"
+                digest = hashlib.file_digest(file, "sha256")  # type: ignore[arg-type]
+    except FileNotFoundError:
+        return ""
+    return (_key(path) + digest.hexdigest())[_FINGERPRINT]
+
+
+def _read_record(root: int) -> pb.FolderRecord:
+    """Without a valid record, everything counts as written by tasks."""
+    with suppress(FileNotFoundError, DecodeError), _regular_file(root, RECORD, _RECORD_BYTES_MAX) as file:
+        return pb.FolderRecord.FromString(file.read(_RECORD_BYTES_MAX) if file else b"")
+    return pb.FolderRecord()
+
+
+@contextmanager
+def _regular_file(parent: int | None, name: str, bytes_max: int) -> Iterator[BinaryIO | None]:
+    """Opens the entry only if it is a file of at most that size: opening a device or pipe has effects."""
+    handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
+    try:
+        found = os.fstat(handle)
+        if stat.S_ISREG(found.st_mode) and found.st_size <= bytes_max:
+            with Path(f"/proc/self/fd/{handle}").open("rb") as file:
+                yield file
+        else:
+            yield None
+    finally:
+        os.close(handle)
+
+
+@contextmanager
+def _opened(name: str | Path, *inner: str, parent: int | None = None) -> Iterator[int]:
+    """Opens a directory, and then the `inner` ones below it in turn, through no link."""
+    folder = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+    try:
+        if inner:
+            with _opened(*inner, parent=folder) as innermost:
+                yield innermost
+        else:
+            yield folder
+    finally:
+        os.close(folder)
+
+
+def _run(*command: str | Path) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        raise OSError(done.stderr.strip()[:600])

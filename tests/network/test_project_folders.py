@@ -1,0 +1,353 @@
+"""What tasks write into a project's mounted folders survives, on hosts with engines.
+
+The application takes uploads through HTTP, and each test counts those that are served after every step.
+"""
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+from http.client import HTTPConnection
+
+import pytest
+
+from benchmarks.harness import fresh_lab
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.lab import cluster, hosts
+from swarmlet.lab.cluster import Lab
+from swarmlet.lab.hostinit import Plan
+from tests.e2e.conftest import Commands
+from tests.engine.engine import EngineMissing, root_file_system
+from tests.network.test_backups import running_site
+from tests.released import sources
+from tests.unit.compose.up.projects import write
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+
+WITHOUT_FOLDERS = "0de3fd11"
+"""The last release in which each task had its own copy of a writable folder."""
+QUICK = """
+x-quick: &quick
+  image: base:1
+  command: busybox sleep 3600
+  stop_grace_period: 1s
+  deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 500ms}}
+"""
+SHOP = {
+    "compose.yaml": QUICK
+    + """
+services:
+  web:
+    <<: *quick
+    command: busybox httpd -f -p 80 -h /srv
+    user: "100:101"
+    ports: ["8081:80"]
+    volumes: ["./site:/srv", "./media:/media"]
+  nginx:
+    <<: *quick
+    command: busybox httpd -f -p 80 -h /www
+    ports: ["8082:80"]
+    volumes: ["./media:/www:ro"]
+""",
+    "site/cgi-bin/upload": """\
+        #!/bin/sh
+        busybox mkdir -p /srv/uploads && echo $QUERY_STRING >/srv/uploads/$QUERY_STRING &&
+          echo $QUERY_STRING >/media/$QUERY_STRING && printf 'Content-Type: text/plain\\r\\n\\r\\nstored'
+        """,
+    "site/theme": "1",
+    "site/old": "old",
+    "media/test.png": "from the laptop",
+}
+
+
+class Project:
+    def __init__(self, lab, folder, files):
+        self.lab, self.folder, self.uploads = lab, folder, []
+        self.address = lab.status()["manager1"]["address"].split(":")[0]
+        write(folder, files)
+        for script in folder.glob("site/cgi-bin/*"):
+            script.chmod(0o755)
+
+    def up(self, files=None, *, folder=None, fails=False):
+        write(self.folder, files or {})
+        words = ("compose", "--project-directory", str(folder or self.folder), "up", "--pull", "never")
+        return self.lab.swarmlet(*words, errors=True, fails=fails, timeout=240)
+
+    def inside(self, service, script):
+        return self.lab.swarmlet(
+            "service", "exec", f"{self.folder.name}_{service}", "sh", "-c", script
+        ).strip()
+
+    def nodes(self, service):
+        return sorted(task["Node"] for task in self.lab.tasks(f"{self.folder.name}_{service}"))
+
+    def get(self, path, port=8081):
+        connection = HTTPConnection(self.address, port, timeout=5)
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.read().decode().strip() if response.status == 200 else response.status
+        except OSError:
+            return None
+        finally:
+            connection.close()
+
+    def upload(self):
+        name = f"upload{len(self.uploads)}"
+        assert self.lab.until(lambda: self.get(f"/cgi-bin/upload?{name}"), "an answer") == "stored"
+        self.uploads.append(name)
+
+    def check(self, theme):
+        """Both services serve all uploads, also one more, and the theme is that one."""
+        assert self.lab.until(lambda: self.get("/theme"), "the site", timeout=90) == theme
+        self.upload()
+        assert [self.get(f"/uploads/{name}") for name in self.uploads] == self.uploads
+        self.lab.until(
+            lambda: [self.get(f"/{name}", 8082) for name in self.uploads] == self.uploads,
+            "all media",
+            timeout=90,
+        )
+
+    def claims(self):
+        rows = self.lab.rows("volume", "ls", "--filter", f"name={self.folder.name}_")
+        return {row["Name"]: row["Node"] for row in rows if row["Claim"]}
+
+    def down(self):
+        self.lab.swarmlet("compose", "--project-directory", str(self.folder), "down")
+
+
+@pytest.fixture(scope="class")
+def lab(tmp_path_factory):
+    with running_site(tmp_path_factory.mktemp("folders"), "--managers", "1", "--workers", "1") as site:
+        image = tmp_path_factory.mktemp("image") / "base.tar"
+        image.write_bytes(root_file_system())
+        Lab.load(site.lab.directory).load_image(image, "base:1")
+        yield site.lab
+
+
+@pytest.fixture
+def project(lab, tmp_path):
+    with ExitStack() as stack:
+
+        def make(name, files):
+            made = Project(lab, tmp_path / name, files)
+            stack.callback(made.down)
+            return made
+
+        yield make
+    lab.mend()
+    for node in ("manager1", "worker1"):
+        lab.swarmlet("node", "update", "--availability", "active", node)
+
+
+def other(node):
+    return "manager1" if node == "worker1" else "worker1"
+
+
+class TestOnTwoHosts:
+    def test_uploads_survive_code_changes_a_rollback_another_checkout_a_move_and_a_restore(
+        self, lab, project, tmp_path
+    ):
+        text = SHOP["compose.yaml"].replace(
+            "    user:", '    x-swarmlet: {backup: {cron: "0 3 1 1 *"}}\n    user:'
+        )
+        shop = project("shop", {**SHOP, "compose.yaml": text})
+
+        assert "WARNING" not in shop.up()
+        assert shop.claims() == {}
+        assert shop.nodes("web") == shop.nodes("nginx")
+        shop.check("1")
+        (home,) = shop.nodes("web")
+        both = {"shop_dir-site", "shop_dir-media"}
+        lab.until(lambda: shop.claims() == dict.fromkeys(both, home), "claims of the written folders")
+
+        (shop.folder / "site/old").unlink()
+        shop.up({"site/theme": "2"})
+        shop.check("2")
+        assert shop.get("/old") == 404
+
+        lab.swarmlet("service", "rollback", "shop_web")
+        shop.check("1")
+        assert shop.get("/old") == "old"
+
+        colleague = tmp_path / "colleague/shop"
+        shutil.copytree(shop.folder, colleague, ignore=shutil.ignore_patterns("media"))
+        assert "./media was deployed with files, and is missing here" in shop.up(folder=colleague, fails=True)
+        shop.check("1")
+
+        shop.down()
+        assert "./media was deployed with files" in shop.up(folder=colleague, fails=True)
+        shop.up()
+        shop.check("2")
+
+        for name in sorted(both):
+            lab.swarmlet("volume", "move", name, other(home), timeout=240)
+        shop.check("2")
+        assert shop.nodes("web") == [other(home)]
+
+        lab.swarmlet("backup", "now", "shop_web", timeout=240)
+        shop.up({"site/theme": "3"})
+        shop.inside("web", "busybox rm -r /srv/uploads")
+        lab.swarmlet("volume", "restore", "shop_dir-site", timeout=240)
+        shop.check("3")
+
+        # Listed later, the subfolder takes along what tasks have written there.
+        listed = text.replace("{backup:", "{data: [./site/uploads], backup:")
+        assert "./site/uploads at /srv/uploads: pinned volume" in shop.up({"compose.yaml": listed})
+        shop.check("3")
+
+        shop.inside("web", "echo live >/srv/theme")
+        assert "NOT updated in volume shop_dir-site" in shop.up({"site/theme": "4"})
+        shop.inside("web", "busybox rm /srv/theme")
+        lab.swarmlet("service", "restart", "shop_web")
+        shop.check("4")
+
+    def test_a_service_that_never_wrote_fails_over_and_one_that_did_waits(self, lab, project):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
+        code = project("code", {"compose.yaml": text, "main.py": "1"})
+        code.up()
+        code.inside(
+            "web", "cd /app; busybox mkdir __pycache__; echo >__pycache__/main.pyc; busybox chown -R 7 ."
+        )
+
+        for node in ("worker1", "manager1"):
+            lab.swarmlet("node", "update", "--availability", "drain", node)
+            lab.until(lambda node=node: code.nodes("web") == [other(node)], f"the task leaves {node}")
+            lab.swarmlet("node", "update", "--availability", "active", node)
+        lab.lab("kill", "worker1")
+        lab.until(lambda: code.nodes("web") == ["manager1"], "the task on the other host", timeout=120)
+        lab.mend()
+
+        assert code.inside("web", "cat /app/main.py; echo row >/app/rows") == "1"
+        lab.until(code.claims, "a claim")
+        lab.swarmlet("node", "update", "--availability", "drain", "manager1")
+        waiting = "waits for manager1, which has its volume"
+        lab.until(
+            lambda: waiting in lab.swarmlet("service", "ps", "--no-trunc", "code_web"), "a task that waits"
+        )
+        lab.swarmlet("node", "update", "--availability", "active", "manager1")
+        lab.until(lambda: code.nodes("web") == ["manager1"], "the task is back")
+        assert code.inside("web", "cat /app/rows") == "row"
+
+    def test_replicas_keep_their_own_copies(self, lab, project):
+        deploy = "deploy: {replicas: 3, update_config: {monitor: 500ms, order: start-first}}"
+        text = QUICK + f'services: {{web: {{<<: *quick, volumes: [".:/app"], {deploy}}}}}'
+        many = project("many", {"compose.yaml": text, "main.py": "1"})
+        assert "other nodes do not see it" in many.up()
+        before = many.nodes("web")
+        many.inside("web.1", "echo row >/app/rows")
+
+        many.up({"main.py": "2"})
+
+        assert many.nodes("web") == before
+        assert len(set(before)) == 2
+        assert many.inside("web.1", "cat /app/rows /app/main.py").split() == ["row", "2"]
+        assert many.claims() == {}
+
+    def test_the_old_task_gets_its_files_back_when_a_start_first_update_fails(self, lab, project):
+        update = "{order: start-first, failure_action: rollback, monitor: 2s}"
+        web = f'command: sh /app/run, volumes: ["./app:/app"], deploy: {{update_config: {update}}}'
+        good = "exec busybox sleep 3600"
+        site = project(
+            "gate", {"compose.yaml": QUICK + f"services: {{web: {{<<: *quick, {web}}}}}", "app/run": good}
+        )
+        site.up()
+        (before,) = lab.tasks("gate_web")
+
+        site.up({"app/run": "exit 1"}, fails=True)
+
+        lab.until(
+            lambda: [task["ID"] for task in lab.tasks("gate_web")] == [before["ID"]], "the old task alone"
+        )
+        lab.until(lambda: site.inside("web", "cat /app/run") == good, "the old files")
+
+    def test_mounted_files_and_an_empty_data_folder_belong_to_the_user_of_the_service(self, project):
+        text = """
+services:
+  app: {<<: *quick, user: "1000:1001", volumes: ["./key:/key:ro", "./data:/data", "./app.ini:/app.ini"]}
+  named: {<<: *quick, user: web, volumes: ["./filled:/etc", "./media:/media"]}
+"""
+        files = {"key": "private", "app.ini": "a", "data/.gitkeep": "", "media/a": ""}
+        owned = project("owned", {"compose.yaml": QUICK + text, **files})
+        (owned.folder / "key").chmod(0o600)
+
+        owned.up()
+
+        script = "cat /key; echo b >>/app.ini && >/data/x && busybox stat -c ' %a %u:%g' /key /data"
+        assert owned.inside("app", script).split() == ["private", "600", "1000:1001", "755", "1000:1001"]
+        assert owned.inside("named", "busybox stat -c %u:%g /etc/passwd /media").split() == ["100:101"] * 2
+        assert "owned_dir-data" in owned.claims()
+
+    def test_a_new_image_s_libraries_are_not_hidden_but_an_empty_volume_is_passed_on(self, lab, project):
+        volumes = [".:/app", "/app/node_modules", "/app/stored"]
+        node = project("node", {"node_modules/library": "laptop"})
+        for version in ("1", "2"):
+            script = f"busybox mkdir -p /app/node_modules; echo {version} >/app/node_modules/library"
+            build = f"docker run --network none --name b{version} --entrypoint sh base:1 -c '{script}'"
+            for host in ("manager1", "worker1"):
+                lab.lab("exec", host, "--", "sh", "-c", f"{build} && docker commit b{version} app:{version}")
+            web = f"image: 'app:{version}', entrypoint: [busybox], command: sleep 3600, volumes: {volumes}"
+
+            node.up(
+                {"compose.yaml": QUICK + f"services: {{web: {{<<: *quick, {web}}}}}", "code": f"{version} "}
+            )
+
+            assert node.inside("web", "cat /app/code /app/node_modules/library") == f"{version} {version}"
+            stored = node.inside("web", f"echo {version} >>/app/stored/rows; cat /app/stored/rows")
+        assert stored.split() == ["1", "2"]
+
+
+@pytest.fixture
+async def old_lab(tmp_path, monkeypatch):
+    """Two hosts whose daemons run the code in the folder `old`."""
+    old, today = tmp_path / "old", cluster.program
+    sources.extract(WITHOUT_FOLDERS, old, "swarmlet")
+    try:
+        hosts.require()
+        (tmp_path / "base.tar").write_bytes(root_file_system())
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    monkeypatch.setattr(cluster, "program", lambda root=None: ["env", f"PYTHONPATH={old}", *today(root)])
+    async with fresh_lab(managers=1, workers=1, runtime="docker", hosts=True) as lab:
+        await asyncio.to_thread(lab.load_image, tmp_path / "base.tar", "base:1")
+        yield Commands(lab.layout.directory, host=lab.layout.nodes[0].host)
+
+
+def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_lab, tmp_path):
+    lab, old, program = old_lab, tmp_path / "old", [sys.executable, "-m", "swarmlet"]
+    shop = Project(lab, tmp_path / "shop", SHOP)
+    words = ("compose", "--project-directory", shop.folder, "up", "--pull", "never")
+    environment = {**os.environ, "SWARMLET_HOST": lab.host}
+    said = subprocess.run(
+        [*program, *words], cwd=old, env=environment, capture_output=True, text=True, check=True
+    )
+    assert "What a task writes there is lost" in said.stdout
+    shop.upload()
+    assert "to keep it, upgrade all managers" in shop.up()
+    assert shop.get("/uploads/upload0") == "upload0"
+
+    for node in Lab.load(lab.directory).layout.nodes:
+        plan = Plan.load(node.directory)
+        services = [
+            replace(s, command=[w for w in s.command if w != f"PYTHONPATH={old}"]) for s in plan.services
+        ]
+        replace(plan, services=services).save(node.directory)
+        lab.kill_daemon(node.name, signal.SIGTERM)
+        lab.lab("start", node.name)
+    lab.mend()
+    lab.until(lambda: f"Feature Level: {FEATURE_LEVEL}" in lab.swarmlet("system", "info"), "the level")
+    lab.until(
+        lambda: {n.description.feature_level for n in lab.nodes("manager1")} == {FEATURE_LEVEL}, "new nodes"
+    )
+    shop.upload()
+
+    shop.up({"site/theme": "2"})
+    shop.check("2")
+    shop.up({"site/theme": "3"})
+    shop.check("3")
+    assert not list(lab.directory.glob("**/kept/**/upload*"))

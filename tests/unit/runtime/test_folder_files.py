@@ -1,0 +1,166 @@
+"""The project's files are laid over a folder, and nothing that a task wrote there is lost."""
+
+import os
+import shutil
+import time
+from pathlib import PurePosixPath
+
+import pytest
+
+from swarmlet.runtime import folder_copies, folder_files
+from swarmlet.runtime.folder_files import RECORD, Folder
+from tests.unit.compose.up.projects import write
+
+
+class Volume:
+    def __init__(self, directory):
+        self.data, self.project = directory / "volume/_data", directory / "project"
+        self.data.mkdir(parents=True)
+        self.folder = Folder(self.data)
+
+    def lay(self, files, mount_points=()):
+        shutil.rmtree(self.project, ignore_errors=True)
+        write(self.project, {"./": "", **files})
+        self.folder.lay(self.project, mount_points)
+
+    def files(self):
+        found = (path for path in self.data.rglob("*") if path.is_file() and path.name != RECORD)
+        return {str(path.relative_to(self.data)): path.read_text() for path in found}
+
+    def report(self):
+        return self.folder.report("app")
+
+
+@pytest.fixture
+def volume(tmp_path, monkeypatch):
+    run = folder_files._run
+    # A whole file system can take seconds.
+    monkeypatch.setattr(folder_files, "_run", lambda *words: words[0] == "sync" or run(*words))
+    return Volume(tmp_path)
+
+
+FIRST = {"theme": "1", "same": "s", "old/a": "a", "uploads/logo": "l", "x": "file", "y/z": "z"}
+SECOND = {"theme": "2", "same": "s", "new/b": "b", "x/in": "folder", "y": "file"}
+
+
+def test_an_update_and_its_rollback_change_only_the_project_s_files(volume):
+    volume.lay(FIRST)
+    assert not volume.report().is_written
+    written = {"uploads/1": "upload", "same": "edited"}
+    write(volume.data, written)
+
+    volume.lay(SECOND)
+    assert volume.files() == SECOND | written
+    assert not (volume.data / "old").exists()
+    volume.lay(FIRST)
+
+    assert volume.files() == FIRST | written
+    assert volume.report().is_written
+    assert not volume.report().conflicts
+
+
+def test_a_file_that_both_changed_keeps_the_task_s_version_until_that_is_removed(volume):
+    volume.lay({"users": "seed", "db": "1", "gone": "1", "dropped": "1"})
+    write(volume.data, {"users": "live", "db-wal": "rows", "dropped": "live"})
+    (volume.data / "gone").unlink()
+    laptop = {"users": "laptop", "db": "2", "gone": "1"}
+
+    volume.lay(laptop)
+    assert volume.files() == {"users": "live", "db": "1", "db-wal": "rows", "dropped": "live"}
+    assert volume.report().conflicts == ["db", "users"]
+    (volume.data / "users").unlink()
+    volume.lay(laptop)
+
+    assert volume.files()["users"] == "laptop"
+
+
+def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):
+    volume.lay(FIRST, ["/app.conf"])
+    write(volume.data, {"old/__pycache__/a.pyc": "x", "tmp/": "", "app.conf": ""})
+    (volume.data / "theme").chmod(0o777)
+    assert not volume.report().is_written
+
+    (volume.data / "theme").write_text("3")
+
+    assert volume.report().is_written
+
+
+@pytest.mark.parametrize("then", [FIRST, SECOND], ids=["rolled back", "repeated"])
+@pytest.mark.parametrize("steps", range(12))
+def test_an_overlay_can_be_cut_off_at_any_step(volume, monkeypatch, steps, then):
+    class PowerLoss(BaseException):
+        pass
+
+    left = iter(range(steps))
+
+    def failing(change):
+        def step(*arguments, **keywords):
+            if "dir_fd" in "".join(keywords) and next(left, None) is None:
+                raise PowerLoss
+            return change(*arguments, **keywords)
+
+        return step
+
+    volume.lay(FIRST)
+    shutil.rmtree(volume.project)
+    write(volume.project, SECOND)
+    with monkeypatch.context() as patch, pytest.raises(PowerLoss):
+        for name in ("rename", "unlink", "mkdir", "rmdir"):
+            patch.setattr(os, name, failing(getattr(os, name)))
+        volume.folder.lay(volume.project, ())
+    assert not volume.report().is_written
+
+    volume.lay(then)
+
+    assert volume.files() == then
+    assert not volume.report().is_written
+
+
+def test_links_and_pipes_that_a_task_made_are_not_followed(volume, tmp_path):
+    outside = tmp_path / "outside"
+    write(outside, {"a": "a", "theme": "1", "logo": "l"})
+    volume.lay(FIRST)
+    for name, target in {
+        "old": outside,
+        "new": outside,
+        "theme": outside / "theme",
+        "uploads": outside,
+    }.items():
+        shutil.rmtree(volume.data / name, ignore_errors=True)
+        (volume.data / name).unlink(missing_ok=True)
+        (volume.data / name).symlink_to(target)
+    (volume.data / "same").unlink()
+    os.mkfifo(volume.data / "same")
+
+    volume.lay(SECOND)
+    inner = Volume(tmp_path / "inner")
+    inner.folder.adopt(volume.data, PurePosixPath("uploads"))
+    (volume.data / RECORD).unlink()
+    (volume.data / RECORD).symlink_to(outside / "a")
+    volume.lay(FIRST)
+
+    assert {path.name: path.read_text() for path in outside.iterdir()} == {
+        "a": "a",
+        "theme": "1",
+        "logo": "l",
+    }
+    assert inner.files() == {}
+    assert volume.report().is_written
+
+
+def test_a_volume_takes_over_what_a_task_wrote_to_its_own_copy(volume, tmp_path):
+    copy, kept = tmp_path / "mounts/task/0", tmp_path / "kept/web"
+    write(copy, FIRST)
+    unpacked_ns = range(time.time_ns() - 10**10, max(p.lstat().st_ctime_ns for p in copy.rglob("*")) + 1)
+    while (copy / "same").stat().st_mtime_ns < unpacked_ns.stop:
+        (copy / "same").write_text("edited")
+    write(copy, {"uploads/1": "upload", "unzipped": "old time"})
+    os.utime(copy / "unzipped", (1, 1))
+    (copy / "theme").chmod(0o777)
+
+    folder_copies.keep(copy, "/srv/site", kept, unpacked_ns, ())
+    volume.lay(SECOND)
+
+    assert folder_copies.hand_over(kept, "/srv/site", volume.folder) == []
+    assert volume.files() == SECOND | {"uploads/1": "upload", "unzipped": "old time", "same": "edited"}
+    assert not kept.exists()
