@@ -61,8 +61,12 @@ def storages(spec: pb.TaskSpec) -> list[Storage]:
     return [Storage.of(m) for m in (*local_mounts(spec), *paths) if not (m.read_only or is_folder(m))]
 
 
-def unnamed_storages(task: pb.Task) -> list[Storage]:
-    """The volumes without a name in which the task keeps data. Only its node knows those of the image."""
+def unnamed_storages(task: pb.Task, node: pb.Node | None = None) -> list[Storage]:
+    """The volumes without a name in which the task keeps data. Only its node knows those of the image.
+
+    With the task's node, not those that it reports as unwritten.
+    """
+    unwritten = node.description.volumes.unwritten if node is not None else ()
     volumes = (*task.unnamed_volumes, *task.status.container_status.unnamed_volumes)
-    targets = {volume.target for volume in volumes if is_data_path(volume.target)}
+    targets = {each.target for each in volumes if is_data_path(each.target) and each.name not in unwritten}
     return [Storage(pb.MOUNT_TYPE_VOLUME, "", target) for target in sorted(targets)]

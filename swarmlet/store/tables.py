@@ -416,11 +416,12 @@ def volumes_of(task: pb.Task) -> frozenset[str]:
 
 
 def data_of(task: pb.Task) -> frozenset[str]:
-    """The named volumes and the host's directories (by their paths) that the task may write to."""
+    """The volumes, project folders and host's directories (by their paths) that the task may write to."""
     if not has_mounts(task):
         return frozenset()
     directories = _written_by(task, pb.MOUNT_TYPE_BIND)
-    return volumes_of(task).union(path for path in directories if is_data_path(path))
+    folders = (m.source for m in task.spec.container_spec.mounts if is_folder(m) and not m.read_only)
+    return volumes_of(task).union(filter(is_data_path, directories), folders)
 
 
 def _written_by(task: pb.Task, kind: pb.MountType.ValueType) -> Iterator[str]:

@@ -9,7 +9,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.project_files import folder_names, is_folder
-from swarmlet.api.storage import Storage, storages
+from swarmlet.api.storage import Storage, storages, unnamed_storages
 from swarmlet.api.taskstate import is_running
 from swarmlet.api.volumes import VolumeKey, has_mounts, reported_folder, reported_mark, volume_keys
 from swarmlet.store.tables import Tables
@@ -108,6 +108,11 @@ def data_storages(view: Tables, spec: pb.TaskSpec, node_id: str = "") -> list[St
     folders = (m for m in spec.container_spec.mounts if is_folder(m) and not m.read_only)
     written = (m for m in folders if any(node_id in ("", node.id) for node in written_copies(view, m.source)))
     return [*storages(spec), *map(Storage.of, written)]
+
+
+def unnamed_data(view: Tables, task: pb.Task) -> list[Storage]:
+    """The task's volumes without a name, except those that its node knows to have no data."""
+    return unnamed_storages(task, view.nodes.get(task.node_id))
 
 
 def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:

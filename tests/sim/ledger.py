@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.project_files import folder_names
 from swarmlet.runtime.base import TaskResources
 from tests.sim.volumes import Copy, VolumeEngine
 from tests.simulated import Behaviour, SimulatedController, _SimulatedTask
@@ -62,7 +63,7 @@ class Ledger:
 
 
 class DatabaseEngine(VolumeEngine):
-    """Also has paths of the node and volumes without a name. Tasks of the image `db` are servers."""
+    """Also has paths, folders and volumes without a name. Tasks of the image `db` are servers."""
 
     ledger: Ledger
 
@@ -70,6 +71,7 @@ class DatabaseEngine(VolumeEngine):
         super().__init__(*args, **options)
         self.paths: dict[str, Copy] = {}
         self._copies: dict[str, Callable[[], Copy]] = {}
+        self._folders: set[str] = set()
         self.unnamed: dict[str, str] = {}
         """By task, the volume that the engine has named."""
 
@@ -77,6 +79,15 @@ class DatabaseEngine(VolumeEngine):
         for task_id in self.running_task_ids():
             if task_id in self._copies:
                 yield self.known[task_id], self._copies[task_id]()
+
+    async def describe(self) -> pb.NodeDescription:
+        description = await super().describe()
+        description.engine.runtime, description.volumes.keeps_folders = "docker", True
+        for name in sorted(self._folders & self.volumes.keys()):
+            description.volumes.folders.add(
+                name=name, is_written=bool(self.volumes[name].data), has_files=True
+            )
+        return description
 
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
@@ -86,12 +97,14 @@ class DatabaseEngine(VolumeEngine):
     def create(self, task: pb.Task, behaviour: Behaviour) -> _SimulatedTask:
         if task.spec.container_spec.image.startswith("db") and not task.one_off:
             self._copies[task.id] = self._mount(task)
+        self._folders.update(folder_names(task.spec.container_spec))
         return super().create(task, behaviour)
 
     def on_started(self, task_id: str) -> None:
         super().on_started(task_id)
         if task_id in self._copies:
             self.ledger.task_started(self, self.known[task_id], self._copies[task_id]())
+            self.changed()
 
     def _mount(self, task: pb.Task) -> Callable[[], Copy]:
         container = task.spec.container_spec

@@ -16,6 +16,7 @@ from swarmlet.control.resources import runs, secrets_configs, services
 from swarmlet.manager import volume_mover
 from swarmlet.stack import preview
 from swarmlet.store import volumes
+from swarmlet.store.losses import services as service_losses
 from swarmlet.store.transaction import Transaction
 
 
@@ -30,6 +31,10 @@ def dependencies_that_ignore_pre_start() -> object:
 
 def dry_runs_that_ignore_gates() -> object:
     return mock.patch.object(preview, "add_gates", lambda *_: None)
+
+
+def deployments_that_ignore_orphans() -> object:
+    return mock.patch.object(service_losses, "_second_writers", lambda *_: ())
 
 
 def commands_that_do_not_wait() -> object:

@@ -1,7 +1,8 @@
 """An operator's work on a stack: one seed is one series of real commands, and of faults during them.
 
 `operatorschedule` makes the series, `stack_operator` and `data_operator` carry it out in a `terminal`, and
-`deployment_invariants` and `volumes` judge it.
+`deployment_invariants` and `volumes` judge it. For a Compose project, these are `projectschedule`,
+`project_operator` and `ledger`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from pathlib import Path
 from tests.sim.clusterruns import exceptions_are_violations
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.data_operator import DataOperator
+from tests.sim.ledger import DatabaseEngine
+from tests.sim.project_operator import ProjectOperator
 from tests.sim.schedule import Schedule, Step
 from tests.sim.shop import ShopEngine
 
@@ -31,10 +34,12 @@ class OperatorRun:
         self.lasted_seconds = 0.0
 
     async def go(self) -> OperatorRun:
-        world = ClusterWorld(self.schedule.seed, new_engine=ShopEngine, **self.schedule.world)
+        is_project = self.schedule.kind == "project"
+        engine, new_operator = (DatabaseEngine, ProjectOperator) if is_project else (ShopEngine, DataOperator)
+        world = ClusterWorld(self.schedule.seed, new_engine=engine, **self.schedule.world)
         self.violations, self.history = world.invariants.violations, world.invariants.history
         with exceptions_are_violations(world), tempfile.TemporaryDirectory(prefix="operator-") as directory:
-            operator = DataOperator(world, Path(directory), random.Random(f"commands {self.schedule.seed}"))
+            operator = new_operator(world, Path(directory), random.Random(f"commands {self.schedule.seed}"))
             try:
                 await world.form()
                 await self._carry_out(operator)
@@ -49,7 +54,7 @@ class OperatorRun:
                 operator.close()
         return self
 
-    async def _carry_out(self, operator: DataOperator) -> None:
+    async def _carry_out(self, operator: DataOperator | ProjectOperator) -> None:
         faults: list[Step] = []
         for step in self.schedule.steps:
             if step.is_fault:

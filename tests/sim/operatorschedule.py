@@ -53,7 +53,7 @@ def operator_schedule(seed: int) -> Schedule:
     steps: list[Command] = []
     for act, args in _commands(rng, names):
         while steps and rng.random() < fault_rate * 0.7:
-            steps.append(_fault(rng, names))
+            steps.append(a_fault(rng, names))
         # Mostly the operator waits until the swarm is steady.
         steps.append((act, {**args, **({"at_once": True} if steps and rng.random() < 0.2 else {})}))
     numbered = tuple(Step(float(number), act, args) for number, (act, args) in enumerate(steps))
@@ -78,7 +78,7 @@ def _commands(rng: random.Random, names: list[str]) -> Iterator[Command]:
             "drain": 1.5,
             "run": 0.5,
         }
-        act = _weighted(rng, weights | _DATA_WEIGHTS if has_volume else weights)
+        act = weighted(rng, weights | _DATA_WEIGHTS if has_volume else weights)
         args = _arguments(rng, act, names)
         settings.update((name, args[name]) for name in args.keys() & settings.keys())
         yield act, args
@@ -91,7 +91,7 @@ def _arguments(rng: random.Random, act: str, names: list[str]) -> dict[str, Any]
         case "rollback":
             return {"service": rng.choice(["web", "web", "web", "worker", "db"])}
         case "push" | "set_image":
-            return {"quality": _weighted(rng, _QUALITIES)}
+            return {"quality": weighted(rng, _QUALITIES)}
         case "scale":
             return {"service": rng.choice(["web", "web", "worker"]), "replicas": rng.randrange(5)}
         case "drain":
@@ -116,9 +116,9 @@ def _arguments(rng: random.Random, act: str, names: list[str]) -> dict[str, Any]
 def _edits(rng: random.Random) -> dict[str, Any]:
     edits: dict[str, Any] = {}
     if rng.random() < 0.7:
-        edits["app"] = _weighted(rng, _QUALITIES)
+        edits["app"] = weighted(rng, _QUALITIES)
     if rng.random() < 0.25:
-        edits["db"] = _weighted(rng, {"good": 2, "slow": 3, "crashing": 1})
+        edits["db"] = weighted(rng, {"good": 2, "slow": 3, "crashing": 1})
     for name, share in (("config", 0.5), ("secret", 0.25), ("detach", 0.1)):
         if rng.random() < share:
             edits[name] = True
@@ -127,7 +127,7 @@ def _edits(rng: random.Random) -> dict[str, Any]:
     return edits
 
 
-def _fault(rng: random.Random, names: list[str]) -> Command:
+def a_fault(rng: random.Random, names: list[str]) -> Command:
     act, args = random_fault(rng, names)
     while act == "hang_disk":
         act, args = random_fault(rng, names)
@@ -137,5 +137,5 @@ def _fault(rng: random.Random, names: list[str]) -> Command:
     return act, {**args, "delay": rng.uniform(0, rng.choice([0.2, 2.0, 6.0]))}
 
 
-def _weighted(rng: random.Random, weights: dict[str, float]) -> str:
+def weighted(rng: random.Random, weights: dict[str, float]) -> str:
     return rng.choices(list(weights), list(weights.values()))[0]

@@ -9,8 +9,8 @@ import asyncio
 import random
 import shutil
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -18,11 +18,11 @@ from unittest import mock
 
 import yaml
 
-from swarmlet import version
 from swarmlet.api import pb, taskstate
-from swarmlet.cli.provision import remove
+from swarmlet.cli.provision import remove, upgrade
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.remote import session
+from swarmlet.control.resources.restic import Restic
 from swarmlet.store.watch import Change
 from tests.sim import lockstep
 from tests.sim.clusterworld import ClusterWorld
@@ -30,6 +30,7 @@ from tests.sim.ledger import TARGET, DatabaseEngine, Ledger
 from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
 from tests.sim.schedule import Step
 from tests.sim.terminal import Result
+from tests.sim.volumes import COPY_SECONDS, Copy
 
 STACK = "shop"
 HOME = "w0"
@@ -58,7 +59,6 @@ class Checkout:
     """Whether a folder that it mounts has a file here."""
     name: str = "db"
     image: str = "db:1"
-    replicas: int = 1
     constraint: str = ""
     order: str = "stop-first"
     has_backup: bool = False
@@ -77,7 +77,6 @@ class Checkout:
             "secrets": ["password"],
             "volumes": [f"{self.mount}:{TARGET}"] if self.mount else [],
             "deploy": {
-                "replicas": self.replicas,
                 "placement": {"constraints": [self.constraint] if self.constraint else []},
                 "update_config": rollout,
                 "rollback_config": dict(rollout),
@@ -110,9 +109,12 @@ class ProjectOperator(Operator):
         self.checkout = Checkout()
         """The one that was deployed last."""
         self.outcomes: list[Outcome] = []
+        self.by_stack = False
         self._gone: set[str] = set()
+        self._saved: list[bytes] = []
         self._patches = ExitStack()
         self._patches.enter_context(self._hosts_without_ssh())
+        self._patches.enter_context(self._repository())
 
     def close(self) -> None:
         self._patches.close()
@@ -126,7 +128,7 @@ class ProjectOperator(Operator):
         """Whatever has happened, the last files must run again, with all rows."""
         await self._end_faults()
         await self._activate_nodes()
-        await self.up("--remove-orphans")
+        await (self.deploy("--prune") if self.by_stack else self.up("--remove-orphans"))
         if not self.ledger.is_served():
             self.world.invariants.violation("the database does not serve its rows although nothing is broken")
 
@@ -141,7 +143,12 @@ class ProjectOperator(Operator):
         await self._run(
             "service", "create", "-d", "--no-resolve-image", "--name=load", "--replicas=2", "load"
         )
-        await (self.deploy if by_stack else self.up)(**files)
+        if files.get("has_backup"):
+            (self._directory / "backups").write_text("RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two\n")
+            await self._run("secret", "create", "backups", str(self._directory / "backups"))
+            await self._run("swarm", "update", "--backup-to=s3:s3.test/shop", "--backup-secret=backups")
+        self.by_stack = by_stack
+        await self.again(**files)
         await self._activate_nodes()
         self.outcomes.clear()
 
@@ -151,6 +158,17 @@ class ProjectOperator(Operator):
 
     async def up_with(self, flags: list[str], **edits: Any) -> None:
         await self.up(*flags, **edits)
+
+    async def again(self, **edits: Any) -> None:
+        """Deploys with the command of the first deployment."""
+        await (self.deploy if self.by_stack else self.up)(**edits)
+
+    async def backup(self) -> None:
+        """A backup that ends with status 0 has all rows that were acknowledged before it."""
+        rows, saved = self.ledger.rows if self.ledger.is_served() else b"", len(self._saved)
+        outcome = await self.command("backup now DB")
+        if not outcome.result.status and not any(data.startswith(rows) for data in self._saved[saved:]):
+            self.world.invariants.violation("after status 0, the backup lacks acknowledged rows")
 
     async def deploy(self, *flags: str, **edits: Any) -> None:
         await self._deploy(edits, "stack", "deploy", "--resolve-image=never", "-c", self._file, *flags, STACK)
@@ -194,7 +212,7 @@ class ProjectOperator(Operator):
         self._tell(f"checks out: {checkout}")
         outcome = await self._judged([*words, *WAIT_TIMEOUT])
         if outcome.has_changed or not outcome.result.status:
-            self.checkout = checkout
+            self.checkout, self.by_stack = checkout, words[0] == "stack"
 
     async def _judged(self, words: list[str]) -> Outcome:
         """Runs the command, and waits for what follows from it."""
@@ -216,8 +234,8 @@ class ProjectOperator(Operator):
         with self.world.invariants.truth.watching(hear):
             result = await self._run(*words)
         await self._settle()
-        # A loss that was allowed may come with a later start, if no server runs now.
-        ledger.is_loss_allowed &= not ledger.is_served()
+        # A loss that was allowed may come with a later start, unless one server has all rows now.
+        ledger.is_loss_allowed &= not ledger.is_served() or len(ledger.servers()) > 1
         self.outcomes.append(Outcome(result, bool(before), before[0] if before else []))
         return self.outcomes[-1]
 
@@ -240,6 +258,18 @@ class ProjectOperator(Operator):
         is_stuck = any(task.status.state == pb.TASK_STATE_PENDING for task in tasks)
         return self._are_nodes_up() and all(map(is_at_rest, tasks)) and (is_stuck or not is_rolling)
 
+    def _repository(self) -> AbstractContextManager[object]:
+        """Stands in for restic, and keeps what it is given to save."""
+
+        async def run(*_: object, node_id: str = "", mounts: Sequence[pb.Mount] = (), **__: object) -> bytes:
+            await asyncio.sleep(COPY_SECONDS)
+            for mount in mounts:
+                volumes = cast(DatabaseEngine, self.world.hosts[node_id].engine).volumes
+                self._saved.append(volumes.get(mount.source, Copy()).data)
+            return b'{"total_bytes_processed": 1}'
+
+        return mock.patch.object(Restic, "run", run)
+
     @contextmanager
     def _hosts_without_ssh(self) -> Iterator[None]:
         world, reboots = self.world, dict.fromkeys(self.world.hosts, 0)
@@ -247,9 +277,10 @@ class ProjectOperator(Operator):
         async def reboot(name: str) -> None:
             with world.disturbed_for(REBOOT_SECONDS):
                 world.crash(name, power=True)
+            # Not from the command's process: the daemon would become a part of that.
+            world.loop.call_later(REBOOT_SECONDS, world.start, name)
             await asyncio.sleep(REBOOT_SECONDS)
             reboots[name] += 1
-            world.start(name)
 
         def step(host: Host, name: str, *words: str) -> dict[str, str]:
             node = host.destination.host
@@ -265,7 +296,7 @@ class ProjectOperator(Operator):
             mock.patch.object(session, "run", lambda *_, **__: session.Completed(0, b"0 root", "")),
             mock.patch.multiple(Host, _run=step, copy_release=lambda _: None, activate=lambda _: None),
             mock.patch.object(remove, "_uninstall", uninstall),
-            mock.patch.object(version, "current", lambda: "1.0.0"),
+            mock.patch.object(upgrade, "is_begun", lambda _: True),
         ):
             yield
 

@@ -17,6 +17,7 @@ ASKED = frozenset(
         *("write", "read", "create", "update", "remove", "set_node", "remove_node", "put", "get", "drop"),
         *("deploy", "set_image", "push", "rotate", "promote", "rollback", "scale", "drain"),
         *("move", "release", "claim", "run", "add_writer", "backup", "restore", "restore_volume"),
+        *("start", "up_with", "command"),
     )
 )
 """Steps that are what users do; all others are faults and what operators do."""

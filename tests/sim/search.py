@@ -9,7 +9,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 from typing import cast
@@ -22,6 +22,7 @@ from tests.sim.clusterruns import ClusterRun
 from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.operatorruns import OperatorRun
 from tests.sim.operatorschedule import operator_schedule
+from tests.sim.projectschedule import project_schedule
 from tests.sim.raftruns import play_raft, raft_schedule, weak_power_schedule
 from tests.sim.schedule import Schedule
 
@@ -29,7 +30,8 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "raft": raft_schedule,
     "weak-power": weak_power_schedule,
     "cluster": cluster_schedule,
-    "operator": operator_schedule,
+    "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
+    "project": project_schedule,
 }
 MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator")
 """The kinds of a search of all kinds, by turns."""
@@ -57,10 +59,18 @@ class Outcome:
 
 def play(schedule: Schedule) -> Outcome:
     """Plays it from the beginning, on a clock of its own."""
+    with without_collection():
+        players = {"cluster": _play_cluster, "operator": _play_operator, "project": _play_operator}
+        return players.get(schedule.kind, _play_raft)(schedule)
+
+
+@contextmanager
+def without_collection() -> Iterator[None]:
+    """The garbage collector would run the clean-up of killed processes at random times."""
     is_collecting = gc.isenabled()
     gc.disable()
     try:
-        return {"cluster": _play_cluster, "operator": _play_operator}.get(schedule.kind, _play_raft)(schedule)
+        yield
     finally:
         if is_collecting:
             gc.enable()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.sim.clusterruns import exceptions_are_violations
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.ledger import DatabaseEngine
 from tests.sim.project_operator import ProjectOperator
+from tests.sim.search import without_collection
 
 PLACES = {
     "pinned": {"mount": "data"},
@@ -26,6 +28,7 @@ PLACES = {
 }
 KEPT, NOTED, WARNED, REFUSED = ".", "n", "W", "R"
 """All rows are served without a word, or after a warning; rows are lost after a warning; nothing changes."""
+WAY_OUT = re.compile(r" --\w|x-swarmlet")
 
 
 def up(*flags, **edits):
@@ -53,7 +56,7 @@ def given(step):
 
 
 def again(operator):
-    return operator.deploy() if operator.by_stack else operator.up()
+    return operator.again()
 
 
 UPDATE = run("service update WAIT --no-resolve-image --image db:2 DB")
@@ -65,10 +68,11 @@ ACTS = {
     "compose up with another volume": ("RRRRRR", up(mount="other")),
     "compose up with a new name": ("RRRRRR", up(name="postgres")),
     "compose up --remove-orphans with a new name": ("..RR.R", up("--remove-orphans", name="postgres")),
-    "compose up with a constraint": ("......", up(constraint=ELSEWHERE), up(constraint="")),
-    "compose down, and up": ("......", run("compose -f FILE -p shop down"), again),
-    "stack deploy": ("...W..", deploy(image="db:2")),
-    "stack deploy with start-first": (".W.W..", deploy(image="db:2", order="start-first")),
+    "compose up with a constraint": ("nnnnnR", up(constraint=ELSEWHERE), up(constraint="")),
+    "compose up from a checkout without the folder": ("....R.", up(has_files=False)),
+    "compose down, and up": ("...W.W", run("compose -f FILE -p shop down"), again),
+    "stack deploy": ("..WWW.", deploy(image="db:2")),
+    "stack deploy with start-first": (".WWWWW", deploy(image="db:2", order="start-first")),
     "stack deploy with another volume": ("WWWWWW", deploy(mount="other")),
     "stack deploy with a new name": ("WWWWWW", deploy(name="postgres")),
     "stack rm, and deploy": ("...W.W", run("stack rm shop"), again),
@@ -84,8 +88,14 @@ ACTS = {
     "service rebalance": ("......", run("service rebalance DB")),
     "secret update": ("...R..", run("secret update WAIT shop_password FILE")),
     "node drain": ("nWnWnW", run("node update --availability drain w0"), ACTIVATE),
+    "node update --label-rm": (
+        "nnnWnn",
+        given(lambda operator: operator.again(constraint="node.labels.db==true", image="db:2")),
+        run("node update --label-rm db w0"),
+        run("node update --label-add db=true w0"),
+    ),
     "node reboot": (".R.R.R", run("node reboot w0")),
-    "node upgrade": ("......", run("node update --label-add swarmlet.restart= w0"), run("node upgrade w0")),
+    "node upgrade": ("......", run("node upgrade w0")),
     "node rm --uninstall": ("RRRRRR", run("node rm --uninstall w0")),
     "node rm --force": ("nWnWnW", run("node rm --force w0")),
 }
@@ -97,14 +107,14 @@ async def play(steps, place, directory):
     )
     with exceptions_are_violations(world):
         operator = ProjectOperator(world, directory, random.Random(0))
-        operator.by_stack = place.get("by_stack", False)
         try:
             await world.form()
             await operator.start(**place)
             assert operator.ledger.is_served(), "\n".join(operator.story)
             for step in steps:
                 await step(operator)
-            await asyncio.sleep(1)
+            # Longer than the delay of a restart.
+            await asyncio.sleep(7)
             return verdict_of(operator), [*operator.story, *world.invariants.violations]
         finally:
             operator.close()
@@ -115,7 +125,7 @@ def verdict_of(operator):
     if operator.world.invariants.violations:
         return "lost without a word"
     if first.result.status and not first.has_changed:
-        return REFUSED if ledger.is_served() and " --" in first.result.stderr else "failed"
+        return REFUSED if ledger.is_served() and WAY_OUT.search(first.result.stderr) else "failed"
     if ledger.losses:
         return WARNED
     if any(outcome.warnings for outcome in operator.outcomes):
@@ -128,6 +138,7 @@ def verdict_of(operator):
 def test_an_act_keeps_the_data_or_says_so_before_any_change(act, place, tmp_path):
     expected, *steps = ACTS[act]
 
-    verdict, story = run_virtually(lambda: play(steps, PLACES[place], tmp_path))
+    with without_collection():
+        verdict, story = run_virtually(lambda: play(steps, PLACES[place], tmp_path))
 
     assert verdict == expected[list(PLACES).index(place)], "\n".join(story)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.sim import operator_mutants as mutants
@@ -67,6 +69,18 @@ def test_the_operator_finds_a_fault_that_the_product_does_not_have(mutant, comma
     sound = play(schedule)
 
     assert any(found in violation for violation in faulty.violations), "\n".join(faulty.story)
+    assert not sound.violations, "\n".join(sound.story)
+
+
+def test_the_operator_finds_a_renamed_database_beside_its_orphan():
+    commands = [("start", {"mount": "./site", "has_files": True}), ("up_with", {"flags": [], "name": "pg"})]
+    schedule = replace(schedule_of(commands, workers=2), kind="project")
+
+    with broken([mutants.deployments_that_ignore_orphans.__name__]):
+        faulty = play(schedule)
+    sound = play(schedule)
+
+    assert "two servers write to the same data (shop_db.1, shop_pg.1" in faulty.violations[0]
     assert not sound.violations, "\n".join(sound.story)
 
 

@@ -1049,6 +1049,7 @@ class VolumeInventory(_message.Message):
     UNNAMED_FIELD_NUMBER: _builtins.int
     FOLDERS_FIELD_NUMBER: _builtins.int
     KEEPS_FOLDERS_FIELD_NUMBER: _builtins.int
+    UNWRITTEN_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
     keeps_folders: _builtins.bool
@@ -1065,6 +1066,10 @@ class VolumeInventory(_message.Message):
     def folders(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProjectFolder]:
         """Those of `names` that hold the files of a project's folder."""
 
+    @_builtins.property
+    def unwritten(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Volumes without a name to which their running tasks have not written."""
+
     def __init__(
         self,
         *,
@@ -1074,10 +1079,11 @@ class VolumeInventory(_message.Message):
         unnamed: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         folders: _abc.Iterable[Global___ProjectFolder] | None = ...,
         keeps_folders: _builtins.bool = ...,
+        unwritten: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["folders", b"folders", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "names", b"names", "superseded", b"superseded", "unnamed", b"unnamed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folders", b"folders", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "names", b"names", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.project_files import folder_names
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
@@ -137,7 +138,6 @@ def _is_evacuated(s: PlanContext, task: pb.Task) -> bool:
     All replicas may be on that node. A single one, or one with data, may rely on never running twice.
     """
     node = s.view.nodes.get(task.node_id)
-    is_one_of_many = (
-        s.service.spec.mode.replicated.replicas > 1 and not data_of(task) and not is_exclusive(task)
-    )
+    has_data = bool(data_of(task).difference(folder_names(task.spec.container_spec)))
+    is_one_of_many = s.service.spec.mode.replicated.replicas > 1 and not has_data and not is_exclusive(task)
     return node is not None and is_drained(node, task.endpoint.spec) and is_one_of_many

@@ -18,7 +18,6 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
 from swarmlet.api.revision import is_held_back, is_unseen
-from swarmlet.api.storage import unnamed_storages
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.manager.orchestrator.context import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
@@ -28,7 +27,7 @@ from swarmlet.manager.scheduler.node_set import NodeSet
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
-from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims
+from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data
 from swarmlet.store.watch import Change
 
 ALL = "all"
@@ -94,7 +93,9 @@ class Rebalancer:
         placement = service.spec.task_template.placement
         stays = placement.sticky_volumes or any(
             claimed_keys(view, task)
-            or (not ignores_claims(placement) and (data_storages(view, task.spec) or unnamed_storages(task)))
+            or (
+                not ignores_claims(placement) and (data_storages(view, task.spec) or unnamed_data(view, task))
+            )
             for task in tasks
         )
         task = None if stays else (yield from self._misplaced(service, tasks, now))

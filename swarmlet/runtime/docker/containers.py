@@ -173,6 +173,13 @@ class Containers:
         self._containers.pop(task_id, None)
         self.cleanup.ended_tasks.discard(task_id)
 
+    def watch_data(self, container: Container) -> None:
+        """Reports the unnamed volumes that a running container has not written to."""
+        if container.inspected.get("Mounts"):
+            self._background.begin(
+                self.unnamed_volumes.watch(container.inspected, lambda: container.is_running)
+            )
+
     def report_data(self, task: pb.Task, container: Container) -> None:
         """Reports the unnamed volumes that an ended container has written to; that may take a while."""
         if container.inspected.get("Mounts"):

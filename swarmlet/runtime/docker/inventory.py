@@ -9,6 +9,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from copy import deepcopy
 from pathlib import Path
 
 import structlog
@@ -38,6 +39,7 @@ class Inventory:
         self._engine = engine
         self._current = pb.VolumeInventory(keeps_folders=os.geteuid() == 0)
         self._folders: dict[Path, Folder] = {}
+        self._unwritten: set[str] = set()
         self._is_listed: asyncio.Event | None = None
         self._changed: Callable[[], None] = lambda: None
         self._listing = asyncio.Lock()
@@ -56,9 +58,18 @@ class Inventory:
             listed = await self._engine.call_long(APIClient.volumes)
             before = self._current
             self._current = await asyncio.to_thread(self._with_folders, listed.get("Volumes") or [])
+            self._current.unwritten.extend(sorted(self._unwritten)[:FOLDERS_MAX])
         if self._is_listed is not None:
             self._is_listed.set()
         if self._current != before:
+            self._changed()
+
+    def set_unwritten(self, name: str, is_unwritten: bool) -> None:
+        """Reports whether a running task has yet to write to its volume without a name."""
+        if is_unwritten != (name in self._unwritten):
+            self._unwritten ^= {name}
+            self._current = deepcopy(self._current)
+            self._current.unwritten[:] = sorted(self._unwritten)[:FOLDERS_MAX]
             self._changed()
 
     def folder(self, directory: Path) -> Folder:
@@ -101,6 +112,11 @@ class Inventory:
             except SwarmletError as error:
                 _log.debug("cannot follow the engine's volumes", error=str(error))
             await asyncio.sleep(_RETRY_SECONDS)
+
+
+def pause_after(check_seconds: float) -> float:
+    """The seconds until the next check for writes, so that large volumes take a fiftieth of the time."""
+    return min(max(1.0, check_seconds * 50), 30.0)
 
 
 def _inventory(volumes: list[Json]) -> pb.VolumeInventory:

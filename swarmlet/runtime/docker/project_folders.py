@@ -25,16 +25,13 @@ from swarmlet.api.volumes import local_mounts
 from swarmlet.runtime import folder_copies
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.info import Confinement
-from swarmlet.runtime.docker.inventory import Inventory
+from swarmlet.runtime.docker.inventory import Inventory, pause_after
 from swarmlet.runtime.docker.users import user_ids
 from swarmlet.runtime.docker.volume_files import has_entries
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import run_to_completion
 
-_CHECK_SECONDS_MIN, _CHECK_SECONDS_MAX = 1.0, 30.0
 _REPORT_SECONDS = 10.0
-_PAUSE_PER_CHECK = 50
-"""So that looking through large folders takes a fiftieth of the time at most."""
 _CLOCK_SLACK_NS = 60 * 10**9
 
 _log = structlog.get_logger(__name__)
@@ -139,7 +136,7 @@ class ProjectFolders:
         """Reports the first write to each folder of a running task, until it is cancelled."""
         clock, took = asyncio.get_running_loop().time, 0.0
         while True:
-            await asyncio.sleep(min(max(_CHECK_SECONDS_MIN, took * _PAUSE_PER_CHECK), _CHECK_SECONDS_MAX))
+            await asyncio.sleep(pause_after(took))
             mounted = {name: each[name] for each in self._mounted.values() for name in each}
             reports, began = (await self._inventory.current()).folders if mounted else (), clock()
             for name in [each.name for each in reports if not each.is_written and each.name in mounted]:

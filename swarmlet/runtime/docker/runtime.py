@@ -278,6 +278,7 @@ class DockerController(Controller):
             container.update_from(await self._runtime.engine.inspect(container.id))
             if self._runtime.networks.is_on_overlay(self._task):
                 container.host_address = await self._runtime.networks.host_address(container.id)
+        self._runtime.watch_data(container)
         if container.health:
             await self._until_healthy(container)
 

@@ -11,7 +11,7 @@ import asyncio
 import os
 import posixpath
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -27,7 +27,7 @@ from swarmlet.runtime.docker import volume_files
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_NAME_LABEL
-from swarmlet.runtime.docker.inventory import Inventory
+from swarmlet.runtime.docker.inventory import Inventory, pause_after
 
 NEWEST_KEPT = 3
 """For each slot and path. The largest is kept too: a restart loop must not displace the real data."""
@@ -68,6 +68,26 @@ class UnnamedVolumes:
         if mounts and is_pinned:
             await self._inventory.refresh()
         return renewed
+
+    async def watch(self, container: Mapping[str, Any], is_running: Callable[[], bool]) -> None:
+        """Reports the container's volumes as unwritten, until it writes there or ends."""
+
+        async def watch(volume: Json) -> None:
+            record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
+            clock, took = asyncio.get_running_loop().time, 0.0
+            try:
+                while is_running() and not (record and record.has_data):
+                    await asyncio.sleep(pause_after(took))
+                    began = clock()
+                    if await archives.has_newer_file(volume_files.data_path(volume), recorded_ns):
+                        return
+                    took = clock() - began
+                    self._inventory.set_unwritten(volume["Name"], True)
+            finally:
+                self._inventory.set_unwritten(volume["Name"], False)
+
+        with suppress(SwarmletError, OSError):
+            await asyncio.gather(*(watch(_volume(mount)) for mount in _mounts(container)))
 
     async def report_data(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Reports the volumes to which an ended task has written, and those claimed for its slot."""

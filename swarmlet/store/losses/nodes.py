@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
-from swarmlet.api.project_files import folder_names
+from swarmlet.api.project_files import folder_names, writable_copies
 from swarmlet.api.storage import Storage, storages, unnamed_storages
 from swarmlet.api.taskstate import is_desired
 from swarmlet.api.volumes import (
@@ -30,6 +30,7 @@ from swarmlet.store.volumes import (
     is_superseded,
     is_unwritten,
     placement_of,
+    unnamed_data,
 )
 
 NO_DATA = "--pin-volumes=false (pin_volumes: false) says that it does not matter"
@@ -68,8 +69,11 @@ def leaving(
     name, host, stored = task.service_name, view.hostname(task.node_id), storages(task.spec)
     folders = {each.source for each in data_storages(view, task.spec, task.node_id) if each not in stored}
     claimed = claimed_keys(view, task)
-    if ignores_claims(placement) or not (stored or folders or claimed or unnamed_storages(task)):
+    if ignores_claims(placement):
         return
+    for target in sorted(writable_copies(task.spec.container_spec)):
+        remedy = '"swarmlet compose up" puts that folder into a volume, once all nodes have this version'
+        yield left_behind(name, f"files in {target}", host, remedy)
     yield from unnamed_left(view, task, placement)
     has_volumes = any(not each.is_path for each in stored)
     is_held = bool(claimed) or (has_volumes and is_pinned(view, placement))
@@ -102,7 +106,7 @@ def leaving(
 def unnamed_left(view: Tables, task: pb.Task, placement: pb.Placement) -> Iterator[pb.Loss]:
     """The volumes without a name that the task's successor does not get."""
     if not ignores_claims(placement) and not inherits_unnamed(task, placement):
-        for each in unnamed_storages(task):
+        for each in unnamed_data(view, task):
             yield pb.Loss(
                 kind=pb.LOSS_KIND_EMPTY_VOLUME,
                 service=task.service_name,

@@ -10,7 +10,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.revision import Revision
-from swarmlet.api.storage import Storage, storages, unnamed_storages
+from swarmlet.api.storage import Storage, storages
 from swarmlet.api.volumes import describe_volumes, inherits_unnamed, written_names
 from swarmlet.api.writers import allows_writers, second_writer_warning
 from swarmlet.store.losses.nodes import (
@@ -23,7 +23,9 @@ from swarmlet.store.losses.nodes import (
     unnamed_left,
 )
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned
+from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned, unnamed_data
+
+_INTENDED = "say with --single-writer=false (single_writer: false below x-swarmlet) that this is intended"
 
 
 def of_services(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.Loss]:
@@ -98,22 +100,48 @@ def _of_update(plan: _Plan, current: pb.Service, spec: pb.ServiceSpec) -> Iterat
     elif warning:
         yield pb.Loss(kind=pb.LOSS_KIND_RISK, service=spec.name, text=warning)
     yield from _replaced(plan, current, spec)
+    yield from _released(plan, current, spec)
     if _is_stopped(spec):
         yield from _forgotten(plan, current, placement)
         return
     order = (spec.rollback_config if plan.is_rollback else spec.update_config).order
+    if not plan.is_rollback and order == pb.UPDATE_ORDER_START_FIRST != current.spec.update_config.order:
+        yield from _overlapping_writers(plan, current, spec)
     revision = Revision(pb.Service(spec=spec), view.nodes.get)
     mounted = {Storage.of(mount).target for mount in spec.task_template.container_spec.mounts if mount.source}
     for task in plan.tasks_of(current) if spec.task_template != current.spec.task_template else ():
         node = view.nodes.get(task.node_id)
         if node is not None and not node_matches(placement.constraints, node):
             yield from leaving(view, task, placement, view.nodes)
-        elif any(each.target not in mounted for each in unnamed_storages(task)) and revision.is_outdated(
-            task
-        ):
+        elif revision.is_outdated(task) and {each.target for each in unnamed_data(view, task)} - mounted:
             yield from unnamed_left(view, task, placement)
         if order == pb.UPDATE_ORDER_START_FIRST and revision.is_outdated(task):
             yield from _started_elsewhere(view, task, placement)
+
+
+def _released(plan: _Plan, current: pb.Service, spec: pb.ServiceSpec) -> Iterator[pb.Loss]:
+    """The data to which constraints have held the service, and no longer do."""
+    before, after = current.spec.task_template.placement, spec.task_template.placement
+    if before.constraints == after.constraints or ignores_claims(after):
+        return
+    for each in storages(spec.task_template):
+        is_freed = is_found_again(plan.view, each, before) and not is_found_again(plan.view, each, after)
+        if is_freed and plan.is_filled(current, each):
+            text = f"nothing holds service {spec.name} to its data in {each} any more, if its node is lost"
+            yield pb.Loss(kind=pb.LOSS_KIND_RISK, service=spec.name, text=text)
+
+
+def _overlapping_writers(plan: _Plan, current: pb.Service, spec: pb.ServiceSpec) -> Iterator[pb.Loss]:
+    """With start-first, the scheduler keeps two tasks from one volume, but not from one path."""
+    for each in () if allows_writers(spec) else storages(spec.task_template):
+        if each.is_path and plan.is_filled(current, each):
+            yield pb.Loss(
+                kind=pb.LOSS_KIND_SECOND_WRITER,
+                service=spec.name,
+                text=f"with start-first, two tasks of service {spec.name} write to {each} during an update, "
+                "which can destroy a database",
+                remedy=f"use stop-first, or {_INTENDED}",
+            )
 
 
 def _started_elsewhere(view: Tables, task: pb.Task, placement: pb.Placement) -> Iterator[pb.Loss]:
@@ -166,14 +194,16 @@ def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Itera
 def _forgotten(plan: _Plan, service: pb.Service, placement: pb.Placement) -> Iterator[pb.Loss]:
     """Data that stays when all tasks of a service end, but to which nothing leads a later task."""
     for task in () if ignores_claims(placement) else plan.tasks_of(service):
-        unnamed = [] if inherits_unnamed(task, placement) else unnamed_storages(task)
+        unnamed = [] if inherits_unnamed(task, placement) else unnamed_data(plan.view, task)
         lost = [each for each in storages(task.spec) if not is_found_again(plan.view, each, placement)]
+        host = plan.view.hostname(task.node_id)
         for each in (*lost, *unnamed):
             yield pb.Loss(
                 kind=pb.LOSS_KIND_RISK,
                 service=task.service_name,
                 text=f"the data of service {task.service_name} at {each.target} stays in {each} on "
-                f"{plan.view.hostname(task.node_id)}, but a later task may start without it",
+                f"{host}, but a later task may start without it",
+                remedy=f"the constraint node.hostname=={host} leads it there" if each.source else "",
             )
 
 
@@ -199,7 +229,7 @@ def _replaced(plan: _Plan, service: pb.Service, spec: pb.ServiceSpec) -> Iterato
     for old in data_storages(plan.view, before):
         if plan.is_filled(service, old) and not _is_kept(plan, old, mounts, is_renamed=is_renamed):
             yield loss(old, old.target, "keep that mount, or copy the data first")
-    for old in sorted({each for task in plan.tasks_of(service) for each in unnamed_storages(task)}):
+    for old in sorted({each for task in plan.tasks_of(service) for each in unnamed_data(plan.view, task)}):
         if is_renamed or mounts.get(old.target, old).place != old.place:
             remedy = '"swarmlet volume ls" names that volume, and "volume export" and "volume import" copy it'
             yield loss(old, old.target, remedy)
@@ -258,10 +288,7 @@ def _one_writer(plan: _Plan, other: pb.ServiceSpec) -> str:
     if other.name in plan.orphans:
         flag = "--remove-orphans" if plan.project else "--prune"
         return f"the files no longer have {other.name}, and {flag} removes it first"
-    return (
-        "mount it read-only in one of them, or say with --single-writer=false (single_writer: false below "
-        "x-swarmlet) that this is intended"
-    )
+    return f"mount it read-only in one of them, or {_INTENDED}"
 
 
 def _has_data(plan: _Plan, service: pb.Service) -> bool:

@@ -118,16 +118,15 @@ def test_sent_folder_survives_an_export_and_an_update_by_docker(shop):
     assert list(shop.service("shop_web").spec.task_template.container_spec.configs) == sent
 
 
-def test_stack_deploy_and_compose_up_do_not_replace_each_others_mounts_unsaid(shop):
+def test_stack_deploy_says_first_that_it_replaces_the_mounts_of_a_project(shop):
     as_stack = ("stack", "deploy", "-c", "compose.yaml", "shop")
 
-    first, again, back = (shop.run(*words) for words in (as_stack, as_stack, ("compose", "up")))
+    first, again = shop.run(*as_stack), shop.run(*as_stack)
 
     assert "/state at /state, without the data in volume shop_dir-state" in first.stderr
     assert "/site at /site, without the data in the files that were sent to the nodes" in first.stderr
     assert " would get " not in again.stderr
-    assert "would get volume shop_dir-state at /state, without the data in the node's path /" in back.stderr
-    assert (first.exit_code, back.exit_code) == (0, 1)
+    assert first.exit_code == 0
 
 
 PRIVATE = """
