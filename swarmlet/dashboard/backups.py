@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import UTC, datetime
+from itertools import chain
 
 from swarmlet.api import pb
-from swarmlet.api.backups.coverage import ADVICE, data_volumes, saved_volumes
+from swarmlet.api.backups.coverage import ADVICE, data_volumes, saved_volumes, without_data
 from swarmlet.api.backups.jobs import (
     CHECK,
     CLUSTER_JOBS,
@@ -28,6 +29,8 @@ class BackupProblems:
         self._jobs: dict[str, BackupJob] = {}
         self._volumes: dict[str, tuple[str, set[str], set[str]]] = {}
         """By service id: its name, the volumes that need a backup, and those that it saves."""
+        self._folders: dict[str, list[pb.ProjectFolder]] = {}
+        """By node id."""
         self._is_paused = False
 
     def apply(self, event: pb.WatchEvent) -> None:
@@ -36,6 +39,11 @@ class BackupProblems:
             for key in CLUSTER_JOBS:
                 self._jobs.pop(key, None)
             self._jobs.update((job.key, deepcopy(job)) for job in backup_jobs(event.object.cluster, ()))
+        elif event.object.HasField("node"):
+            node = event.object.node
+            self._folders.pop(node.id, None)
+            if event.kind != pb.CHANGE_KIND_DELETE and node.description.volumes.folders:
+                self._folders[node.id] = list(map(deepcopy, node.description.volumes.folders))
         elif event.object.HasField("service"):
             service = event.object.service
             exists = event.kind != pb.CHANGE_KIND_DELETE
@@ -56,6 +64,7 @@ class BackupProblems:
         # Only in a swarm with a repository: others may be backed up in another way.
         if STATE in self._jobs:
             saved = {name for _, _, names in self._volumes.values() for name in names}
+            saved |= without_data(chain.from_iterable(self._folders.values()))
             for service_id, (name, needed, _) in self._volumes.items():
                 if unsaved := needed - saved:
                     title, reason = (

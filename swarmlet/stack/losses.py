@@ -47,5 +47,6 @@ async def losses_of_plan(cluster: Cluster, plan: Plan) -> Sequence[pb.Loss]:
         removed_service_ids=[service.id for service in plan.removed],
         stack=stack.name,
         other_service_names=sorted(stack.inactive),
+        foreign_service_names=[change.requested.name for change in plan.other_users],
         is_project=stack.is_project,
     )

@@ -50,13 +50,13 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
     await browser.call("Security.setIgnoreCertificateErrors", ignore=True)
     async with visiting(browser, lab) as page:
         await page.click("shop_data", within="#main")
-        await shows(page, "shop_data worker1 db pinned current none \N{EN DASH}")
+        await shows(page, "shop_data worker1 db pinned current no backup \N{EN DASH} \N{EN DASH}")
         await page.click("Volumes", within="nav")
         await page.click("Measure sizes")
         await shows(
             page,
-            "shop_data worker1 db pinned current none 3.0 MiB",
-            "spare manager1 nobody none \N{EN DASH} none 0",
+            "shop_data worker1 db pinned current no backup \N{EN DASH} 3.0 MiB",
+            "spare manager1 nobody none \N{EN DASH} none \N{EN DASH} 0",
         )
         if AXE.exists():
             await page.run(AXE.read_text() + ";0")
@@ -64,16 +64,25 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
             await page.show_as(width=1400)
         await page.click("worker1", within="table")
         await page.sees(" free of ")
-        await shows(page, "shop_data db pinned current none 3.0 MiB")
+        await shows(page, "shop_data db pinned current no backup \N{EN DASH} 3.0 MiB")
         await page.click("db", within="table[aria-label=Volumes]")
-        await shows(page, "shop_data worker1 db pinned current none 3.0 MiB")
+        await shows(page, "shop_data worker1 db pinned current no backup \N{EN DASH} 3.0 MiB")
 
         lab.swarmlet("volume", "move", "shop_data", "manager1")
         await shows(
             page,
-            "shop_data manager1 db pinned current none \N{EN DASH}",
-            "shop_data worker1 nobody none superseded none 3.0 MiB",
+            "shop_data manager1 db pinned current no backup \N{EN DASH} \N{EN DASH}",
+            "shop_data worker1 nobody none superseded none \N{EN DASH} 3.0 MiB",
         )
+
+        await page.click("Nodes", within="nav")
+        await page.click("manager1", within="table")
+        await page.click("Drain", within="header.page")
+        await page.click("Drain", within="dialog footer")
+        await page.sees("service db stops, and waits for manager1, which has its data")
+        assert {row["Availability"] for row in lab.rows("node", "ls")} == {"Active"}
+        await page.click("Drain anyway", within="dialog footer")
+        await page.sees("Done: swarmlet node update --availability drain manager1")
 
         lab.create("loose", "--mount", "target=/data", "db:1", "sh", "-c", script)
         lab.swarmlet("service", "scale", "loose=0")

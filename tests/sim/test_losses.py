@@ -67,6 +67,11 @@ ACTS = {
     "compose up": ("......", up(image="db:2")),
     "compose up with another volume": ("RRRRRR", up(mount="other")),
     "compose up with a new name": ("RRRRRR", up(name="postgres")),
+    "compose up with a new name and secret": (
+        "RRRRRR",
+        given(run("secret update --allow-data-loss WAIT shop_password FILE")),
+        up(name="postgres"),
+    ),
     "compose up --remove-orphans with a new name": ("..RR.R", up("--remove-orphans", name="postgres")),
     "compose up with a constraint": ("nnnnnR", up(constraint=ELSEWHERE), up(constraint="")),
     "compose up from a checkout without the folder": ("....R.", up(has_files=False)),

@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.backups.databases import dump_command
+from swarmlet.api.project_files import is_folder
 from swarmlet.api.volumes import describe_volumes, local_mounts, volume_names
 
 NO_BACKUP_LABEL = "swarmlet.no-backup"
@@ -30,23 +31,32 @@ def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
 
 
 def data_volumes(service: pb.Service) -> set[str]:
-    """Returns the names of the service's volumes that need a backup."""
+    """Returns the names of the service's volumes that need a backup, unless they are `without_data`."""
     mounts = local_mounts(service.spec.task_template)
     return _names(service, [m for m in mounts if not m.read_only and needs_backup(service.spec, m.target)])
+
+
+def without_data(folders: Iterable[pb.ProjectFolder]) -> set[str]:
+    """Returns the project folders to which no task has written, given the copies of all nodes."""
+    copies = list(folders)
+    return {each.name for each in copies} - {each.name for each in copies if each.is_written}
 
 
 def saved_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the volumes that the service's backup saves. A dump is of its first replica."""
     mounts = local_mounts(service.spec.task_template) if service.spec.HasField("backup") else []
     if dump_command(service.spec.backup):
-        return _names(service, [mount for mount in mounts if not mount.read_only], replicas=1)
+        return _names(service, [m for m in mounts if not (m.read_only or is_folder(m))], replicas=1)
     return _names(service, mounts)
 
 
-def unsaved_volumes(services: Iterable[pb.Service], copies: Iterable[pb.Volume] = ()) -> dict[str, list[str]]:
+def unsaved_volumes(
+    services: Iterable[pb.Service], copies: Iterable[pb.Volume], nodes: Iterable[pb.Node]
+) -> dict[str, list[str]]:
     """Returns the volumes that need a backup and have none, by service. `copies` adds the unnamed ones."""
     by_name = {service.spec.name: service for service in services}
     saved = {name for service in by_name.values() for name in saved_volumes(service)}
+    saved |= without_data(folder for node in nodes for folder in node.description.volumes.folders)
     unsaved = {name: data_volumes(service) - saved for name, service in by_name.items()}
     for copy in copies:
         spec = by_name.get(copy.unnamed.service, pb.Service()).spec

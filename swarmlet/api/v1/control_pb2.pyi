@@ -879,6 +879,7 @@ class PreviewLossesRequest(_message.Message):
     OTHER_SERVICE_NAMES_FIELD_NUMBER: _builtins.int
     IS_PROJECT_FIELD_NUMBER: _builtins.int
     IS_ROLLBACK_FIELD_NUMBER: _builtins.int
+    FOREIGN_SERVICE_NAMES_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     """Of a deployment. The stack's services that are named neither in `specs` nor below are orphans."""
     is_project: _builtins.bool
@@ -901,6 +902,10 @@ class PreviewLossesRequest(_message.Message):
     def other_service_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services that the stack's files have, but that are not deployed now."""
 
+    @_builtins.property
+    def foreign_service_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `specs` that the files do not have: they only get a new secret or config."""
+
     def __init__(
         self,
         *,
@@ -912,10 +917,11 @@ class PreviewLossesRequest(_message.Message):
         other_service_names: _abc.Iterable[_builtins.str] | None = ...,
         is_project: _builtins.bool = ...,
         is_rollback: _builtins.bool = ...,
+        foreign_service_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

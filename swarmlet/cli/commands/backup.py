@@ -151,7 +151,8 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
 def _warn_of_unsaved(client: Client) -> None:
     from swarmlet.api.backups.coverage import unsaved_volumes, unsaved_warnings
 
-    warn(unsaved_warnings(unsaved_volumes(client.find(pb.Service), client.find(pb.Volume))), "Warning: ")
+    unsaved = unsaved_volumes(client.find(pb.Service), client.find(pb.Volume), client.find(pb.Node))
+    warn(unsaved_warnings(unsaved), "Warning: ")
 
 
 def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:

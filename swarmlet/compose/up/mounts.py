@@ -102,7 +102,10 @@ class Mounts:
         if self._sources.kinds[source] is Kind.FOLDER:
             deploy = self._services[service].get("deploy", {})
             has_replicas = deploy.get("replicas", 1) > 1 or deploy.get("mode", "").startswith("global")
-            line = f", into volume {self._sources.volume_name(source)}"
+            name = self._sources.volume_name(source)
+            line = f", into volume {name}"
+            if self._deployed.folders.get(name, pb.ProjectFolder()).is_written:
+                line += backup_note(self._project.section("services"), service, mount)
             if mount.get("read_only"):
                 return line
             apart = f", but other nodes do not see it: list uploads below {EXTENSION}.data"

@@ -14,6 +14,7 @@ function copies() {
   for (const node of all("node").values()) {
     const marks = new Map(Object.entries(node.superseded));
     for (const name of node.volumes) Object.assign(copy(name, node.id, node.name), { exists: true, superseded: marks.get(name) });
+    for (const [name, isWritten] of Object.entries(node.folders)) copy(name, node.id, node.name).isUnwritten = !isWritten;
     for (const unnamed of node.unnamed) copy(unnamed.name, node.id, node.name).unnamed = unnamed;
   }
   for (const claim of all("volume_claim").values()) {
@@ -47,7 +48,8 @@ function copies() {
   const withCurrent = new Set([...found.values()].filter(isCurrent).map((row) => row.name));
   const needed = new Set([...all("service").values()].flatMap((service) => service.needsBackup));
   for (const row of found.values()) {
-    if (isCurrent(row) || !withCurrent.has(row.name)) Object.assign(row, { backups: backups.get(row.name) ?? [], needsBackup: needed.has(row.name) });
+    const needsBackup = needed.has(row.name) && !row.isUnwritten;
+    if (isCurrent(row) || !withCurrent.has(row.name)) Object.assign(row, { backups: backups.get(row.name) ?? [], needsBackup });
   }
   return [...found.values()].sort((a, b) => byName(a, b) || a.hostname.localeCompare(b.hostname));
 }

@@ -47,7 +47,7 @@ class _Plan:
     def __init__(self, view: Tables, change: pb.PreviewLossesRequest) -> None:
         self.view = view
         self.specs = {spec.name: spec for spec in change.specs}
-        known = {*self.specs, *change.other_service_names}
+        known = self.specs.keys() - change.foreign_service_names | {*change.other_service_names}
         self.project = known if change.is_project else set()
         self.removed = {s.spec.name: s for s in map(view.services.get, change.removed_service_ids) if s}
         self.is_rollback = change.is_rollback

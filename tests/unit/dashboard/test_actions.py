@@ -101,6 +101,20 @@ async def test_a_node_is_drained() -> None:
         assert node.spec.availability == pb.NODE_AVAILABILITY_DRAIN
 
 
+async def test_a_drain_that_would_lose_data_waits_for_a_confirmation() -> None:
+    db = a_service("db")
+    db.spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
+    async with the_pages(a_node("one", id="one"), a_node("two"), db, a_task(db, node_id="one")) as pages:
+        await pages.log_in(**OPERATOR)
+
+        _, answer = await pages.act("node update", id="one", availability="drain", askFirst=True)
+
+        assert "db would start on another node, without its volume data on one" in answer["losses"][0]
+        assert {node.spec.availability for node in pages.desk.store.view.nodes} == {
+            pb.NODE_AVAILABILITY_ACTIVE
+        }
+
+
 async def test_a_stack_is_removed_with_all_that_is_its_own() -> None:
     mine, other = a_service("shop_web"), a_service("web")
     mine.spec.labels[STACK_LABEL] = "shop"

@@ -8,6 +8,7 @@ from datetime import UTC, timedelta
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.backups.coverage import unsaved_volumes
 from swarmlet.api.backups.jobs import service_job
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
@@ -450,6 +451,22 @@ def test_data_without_a_backup_is_a_problem_in_a_swarm_with_a_repository():
 
     assert problems(cluster, service) == [("warning", "db has data without a backup")]
     assert problems(a_cluster(), service) == []
+
+
+def test_a_project_s_folder_needs_a_backup_once_a_task_has_written_to_it():
+    service, cluster, node = (
+        a_database(),
+        a_cluster(spec=pb.ClusterSpec(backup=CONFIG)),
+        a_host("one", "data"),
+    )
+    service.spec.ClearField("backup")
+    folder = node.description.volumes.folders.add(name="data")
+    assert (problems(cluster, service, node), unsaved_volumes([service], [], [node])) == ([], {})
+
+    folder.is_written = True
+
+    assert problems(cluster, service, node) == [("warning", "db has data without a backup")]
+    assert unsaved_volumes([service], [], [node]) == {"db": ["data"]}
 
 
 def test_service_that_is_stopped_for_its_backup_is_no_problem_until_the_deadline():

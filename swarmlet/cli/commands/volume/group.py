@@ -66,7 +66,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
         volumes and not options.stale and (template in (None, "table", "json") or "Size" in str(template))
     )
     sizes = _sizes(client) if is_counted else {}
-    backups = _backups(client.find(pb.Service), volumes)
+    backups = _backups(client, volumes)
     rows = [
         {
             "Name": each.name,
@@ -82,12 +82,14 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     write_rows(rows, _HEADERS, template=template)
 
 
-def _backups(services: Sequence[pb.Service], volumes: Sequence[pb.Volume]) -> dict[str, str]:
+def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     """Returns, by volume name, the state of its backup, or "none" if it needs one and has none."""
     from swarmlet.api.backups.coverage import saved_volumes, unsaved_volumes
     from swarmlet.api.backups.jobs import service_job
 
-    states = {name: "none" for names in unsaved_volumes(services, volumes).values() for name in names}
+    services = client.find(pb.Service)
+    unsaved = unsaved_volumes(services, volumes, client.find(pb.Node))
+    states = {name: "none" for names in unsaved.values() for name in names}
     for service in (each for each in services if each.spec.HasField("backup")):
         names = {*saved_volumes(service), *service.backup_status.volumes} - states.keys()
         states |= dict.fromkeys(names, service_job(service).state(datetime.now(UTC)))

@@ -157,6 +157,17 @@ def test_database_replaces_own_commands_and_is_rehearsed_on_request(cluster, run
     assert "db postgres never" in run("backup ls --format '{{.Name}} {{.Method}} {{.LastRestored}}'")
 
 
+@pytest.mark.parametrize("flags", ["", "--to 1"])
+def test_a_rollback_keeps_the_present_backup_settings(run, cluster, repository, flags):
+    run(f"{CREATE} postgres:16")
+    run(f"service update --detach --image postgres:17 {DAILY} db")
+
+    assert "db keeps its present backup settings" in run(f"service rollback --detach {flags} db")
+
+    spec = cluster.service("db").spec
+    assert (spec.task_template.container_spec.image, spec.backup.cron) == ("postgres:16", "0 3 * * *")
+
+
 @pytest.mark.parametrize("command", ["backup ls", "backup now --detach"])
 def test_data_without_a_backup_is_named_until_it_has_one_or_needs_none(run, repository, command):
     run(f"{CREATE} --mount source=cache,target=/cache postgres")

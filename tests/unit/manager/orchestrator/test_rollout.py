@@ -9,7 +9,10 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from tests.builders import NOW, a_secret, a_service
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.dashboard.problems import opened_path_problem
+from swarmlet.dashboard.rows import service_row
+from tests.builders import NOW, a_node, a_secret, a_service
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
 from tests.unit.manager.rollouts import (
     SECOND,
@@ -313,6 +316,24 @@ def test_failure_action_continue_goes_on_to_the_end() -> None:
         cluster.run(120, until=is_completed(cluster))
 
         assert all(t.spec.container_spec.image == "crash" for t in cluster.wanted())
+
+
+def test_an_automatic_rollback_keeps_the_backup_and_reports_the_path_that_it_opens() -> None:
+    web = a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)
+    web.spec.endpoint_spec.routes.add(host="shop.test", target_port=80)
+    backup = pb.BackupPolicy(cron="0 3 * * *", command="dump")
+    admin = pb.Route(host="shop.test", path="/admin", target_port=80)
+    admin.options.allow.append("192.0.2.0/24")
+    node = a_node(description={"engine": {"runtime": "docker"}, "feature_level": FEATURE_LEVEL})
+    with Cluster(node, web) as cluster:
+        cluster.run(30)
+        cluster.update_service(image="crash", backup=backup, endpoint_spec=pb.EndpointSpec(routes=[admin]))
+
+        cluster.run(60, until=lambda: update_state(cluster) == pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+        assert cluster.service().spec.backup == backup
+        problem = opened_path_problem(service_row(cluster.service()))
+        assert problem is not None and "route shop.test/admin loses its access rules" in problem.reason
 
 
 def test_failure_action_rollback_puts_the_previous_revision_back() -> None:

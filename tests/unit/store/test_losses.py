@@ -1,0 +1,136 @@
+"""What a change would lose, and above all what it would not. `tests/sim/test_losses.py` runs the commands."""
+
+from copy import deepcopy
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.project_files import FOLDER_LABEL
+from swarmlet.api.wire import TOO_OLD
+from swarmlet.control.frontend import send_request
+from swarmlet.stack.losses import read_losses
+from swarmlet.stack.rollback import rollback_target
+from swarmlet.store.losses import loss_warnings
+from tests.builders import a_cluster, a_config, a_node, a_service, a_task, make_store
+from tests.unit.control.fakes import make_desk
+
+UNNAMED = "a" * 64
+VOLUME = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
+FOLDER = pb.Mount(
+    type=pb.MOUNT_TYPE_VOLUME, source="data", target="/app", volume_options={"labels": {FOLDER_LABEL: ""}}
+)
+
+
+def path(source, **fields):
+    return pb.Mount(type=pb.MOUNT_TYPE_BIND, source=source, target="/host", **fields)
+
+
+def with_mounts(name, *mounts, replicas=1, **placement):
+    service = a_service(name, replicas)
+    service.spec.task_template.container_spec.image = name
+    service.spec.task_template.container_spec.mounts.extend(mounts)
+    service.spec.task_template.placement.MergeFrom(pb.Placement(**placement))
+    return service
+
+
+def objects_of(service, *, unnamed=(), **inventory):
+    """The service runs on the first of two nodes."""
+    home, task = a_node("one", id="one"), a_task(service, node_id="one")
+    home.description.volumes.MergeFrom(pb.VolumeInventory(**inventory))
+    for target in unnamed:
+        task.status.container_status.unnamed_volumes.add(name=UNNAMED, target=target)
+    return home, a_node("two"), service, task
+
+
+def of_drain(service, *others, **state):
+    objects = objects_of(service, **state)
+    drained = deepcopy(objects[0])
+    drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+    return loss_warnings(make_store(a_cluster(), *others, *objects).view, nodes=[drained])
+
+
+@pytest.mark.parametrize(
+    ("service", "state"),
+    [
+        (with_mounts("proxy", path("/var/run/docker.sock"), path("/etc/localtime"), path("/var/log")), {}),
+        (with_mounts("reader", path("/srv/www", read_only=True)), {}),
+        (with_mounts("cache", VOLUME, pin_volumes=False), {}),
+        (with_mounts("mongo"), {"unnamed": ["/data/configdb"], "unwritten": [UNNAMED]}),
+        (with_mounts("code", FOLDER), {"names": ["data"], "folders": [{"name": "data"}]}),
+    ],
+)
+def test_a_drain_raises_no_alarm_for_what_is_no_data(service, state):
+    assert of_drain(service, **state) == []
+
+
+@pytest.mark.parametrize(
+    ("service", "state", "said"),
+    [
+        (with_mounts("proxy", path("/etc/letsencrypt")), {}, "without its path /etc/letsencrypt on one"),
+        (with_mounts("redis"), {"unnamed": ["/data"]}, "would get an empty volume at /data"),
+        (
+            with_mounts("web", FOLDER, replicas=2),
+            {"names": ["data"], "folders": [{"name": "data", "is_written": True}]},
+            "without its volume data on one",
+        ),
+    ],
+)
+def test_a_drain_names_the_data_that_stays_behind(service, state, said):
+    (warning,) = of_drain(service, **state)
+
+    assert said in warning
+
+
+def test_a_drain_names_a_folder_that_an_earlier_release_has_copied_for_the_task():
+    web, config = with_mounts("web"), a_config()
+    web.spec.task_template.container_spec.configs.add(
+        config_id=config.id, file={"name": "/media", "writable": True, "archive_part": 1}
+    )
+
+    assert "without its files in /media on one" in of_drain(web, config)[0]
+
+
+def test_services_of_a_project_share_a_volume_without_an_alarm_unless_they_are_the_same_program():
+    web, migrate, twin = (
+        with_mounts(name, VOLUME, single_writer=True) for name in ("web", "migrate", "twin")
+    )
+    twin.spec.task_template.container_spec.image = "web"
+    view = make_store(a_cluster(), *objects_of(web, names=["data"])).view
+
+    assert loss_warnings(view, specs=[web.spec, migrate.spec], is_project=True) == []
+    assert (
+        "would both write to volume data"
+        in loss_warnings(view, specs=[web.spec, twin.spec], is_project=True)[0]
+    )
+
+
+def test_dropping_the_constraint_that_holds_a_path_is_said():
+    db = with_mounts("db", path("/srv/db"), constraints=["node.hostname==one"])
+    view = make_store(a_cluster(), *objects_of(db)).view
+
+    (warning,) = loss_warnings(view, specs=[with_mounts("db", path("/srv/db")).spec])
+
+    assert "nothing holds service db to its data in the node's path /srv/db" in warning
+
+
+async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself():
+    control = make_desk(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
+
+    async def older(operation, **fields):
+        if operation == "preview_losses":
+            raise FailedPrecondition(TOO_OLD)
+        return await send_request(control, operation, **fields)
+
+    (loss,) = await read_losses(older, removed_node_ids=["one"])
+
+    assert (loss.kind, loss.service) == (pb.LOSS_KIND_LEFT_BEHIND, "db")
+
+
+def test_a_rollback_that_only_undoes_a_scaling_names_the_way_to_the_earlier_version():
+    web = a_service("web", 4)
+    web.previous_spec.CopyFrom(a_service("web", 2).spec)
+
+    _, (notice,) = rollback_target(web, [], None)
+
+    assert "only undoes the scaling, from 4 to 2" in notice and "rollback --to N web" in notice
