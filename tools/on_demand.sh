@@ -2,8 +2,8 @@
 # Runs the suites that take too long for every change, each to its end, and sums them up. Needs root and
 # what `.ci/run --all` installs: a suite that skips a test has failed.
 #
-#   tools/on_demand.sh            all, some side by side
-#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture
+#   tools/on_demand.sh            all but longrun, some side by side
+#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture longrun
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${PYTHON:-.venv/bin/python}
@@ -23,6 +23,8 @@ run() {
     # With Debian's client, which is no newer than its engine.
     sidebyside) PATH=/usr/bin:$PATH "$python" -m tests.sidebyside ;;
     torture) "$python" -m tests.torture --minutes 2 --seed 1 ;;
+    # Its last third begins after an hour, when the first pushed images have been removed.
+    longrun) "$python" -m tests.longrun --minutes 100 ;;
     *) echo "no such suite: $1" && false ;;
   esac
 }

@@ -17,3 +17,7 @@ jobs:
     uses: ./.github/workflows/ci.yml
     with:
       command: NEWEST=1 bash .ci/run
+  long-run:
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: bash .ci/run tests/unit/test_longrun.py && tools/on_demand.sh longrun
