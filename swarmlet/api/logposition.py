@@ -6,6 +6,7 @@ leader. Lines are identified by task, stream and time, and by their number if se
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from datetime import datetime
 
@@ -13,6 +14,8 @@ from swarmlet.api import pb
 
 DISORDER_NS = 2_000_000_000
 """How much older than the last line of a task one of its other stream may be that comes after it."""
+SOURCES_MAX = 50_000
+"""A crash loop adds tasks without end. The streams that were silent longest are forgotten, and may repeat."""
 
 _Source = tuple[str, pb.LogStream.ValueType]
 
@@ -22,7 +25,7 @@ class LogPosition:
         """`options` are what was asked for at first, at `began`."""
         self._options = options
         self._began = began
-        self._last: dict[_Source, tuple[int, int]] = {}
+        self._last: OrderedDict[_Source, tuple[int, int]] = OrderedDict()
         """The newest time, and how many lines had it."""
         self._repeated: dict[_Source, tuple[int, int]] = {}
         """The same, where what comes may have come before."""
@@ -65,6 +68,9 @@ class LogPosition:
         newest_ns, known = self._last.get(source, (0, 0))
         if time_ns >= newest_ns:
             self._last[source] = (time_ns, known + 1 if time_ns == newest_ns else 1)
+            self._last.move_to_end(source)
+            if len(self._last) > SOURCES_MAX:
+                self._repeated.pop(self._last.popitem(last=False)[0], None)
         return True
 
 

@@ -173,6 +173,9 @@ class _Reading:
 
     def add(self, tasks: Iterable[pb.Task]) -> None:
         """Subscribes to what is new among the tasks, one subscription per node."""
+        stored = self._broker.store.view.tasks
+        if len(self._known) > 2 * len(stored):
+            self._known = set(filter(stored.get, self._known))
         per_node: defaultdict[str, list[str]] = defaultdict(list)
         for task in tasks:
             if task.id not in self._known:

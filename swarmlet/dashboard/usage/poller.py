@@ -61,7 +61,8 @@ class UsagePoller(SharedPoller):
 
     def _fresh(self) -> Iterator[tuple[str, list[pb.TaskStats]]]:
         now = time.monotonic()
-        return ((node, tasks) for node, (at, tasks) in self._known.items() if now - at < _OLD_SECONDS)
+        self._known = {node: known for node, known in self._known.items() if now - known[0] < _OLD_SECONDS}
+        return ((node, tasks) for node, (_, tasks) in self._known.items())
 
     def _forget(self) -> None:
         self._known.clear()

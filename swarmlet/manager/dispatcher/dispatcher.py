@@ -295,6 +295,7 @@ class Dispatcher:
         # Another leader may have marked it DOWN in between, unnoticed: a new session makes it READY again.
         if node is None:
             self._liveness.removed(node_id)
+            self.usage.note(node_id, (), self._now())
             reason: SwarmletError = NotFound(f"node {node_id} was removed from the swarm")
         else:
             reason = Unavailable(f"node {node_id} has been marked Down: {node.status.message}")

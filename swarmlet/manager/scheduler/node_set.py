@@ -123,6 +123,8 @@ class NodeInfo:
         self.generic.reserve(usage.generic, sign)
         for port, address in usage.host_ports:
             self._host_ports[port][address] += sign
+            if not any(self._host_ports[port].values()):
+                del self._host_ports[port]
         if usage.service_id is not None:
             self.tasks += sign
             self.tasks_by_service[usage.service_id] += sign

@@ -55,3 +55,15 @@ def test_of_a_task_that_was_silent_all_new_lines_are_asked_for() -> None:
     assert options_for("talker", requested).since.ToDatetime() == (NOW + timedelta(seconds=58)).replace(
         tzinfo=None
     )
+
+
+def test_only_the_tasks_that_wrote_last_are_remembered(monkeypatch) -> None:
+    monkeypatch.setattr("swarmlet.api.logposition.SOURCES_MAX", 3, raising=False)
+    position = LogPosition(pb.LogOptions(follow=True, tail=-1), NOW)
+
+    for second in range(10):
+        position.new_of([a_line("steady", second, "ok"), a_line(f"crashed{second}", second, "error")])
+        position.resumed()
+
+    assert set(position.resumed().since_of_task) == {"steady", "crashed8", "crashed9"}
+    assert len(position._repeated) == 3

@@ -183,6 +183,25 @@ async def test_following_takes_in_new_tasks_and_ends_with_the_service() -> None:
         await agent.close()
 
 
+async def test_following_a_crash_loop_forgets_the_tasks_that_were_deleted() -> None:
+    node, service = a_node(), a_service()
+    steady = a_task(service, node_id=node.id)
+    store = make_store(node, service, steady)
+
+    async with leading(store) as dispatcher:
+        reading = logbroker._Reading(_broker(store, dispatcher), FOLLOW)
+        for _ in range(20):
+            task = a_task(service, slot=2, node_id=node.id)
+            await store.update(lambda tx, task=task: tx.create(task))
+            reading.add([steady, task])
+            await store.update(lambda tx, task=task: tx.delete(pb.Task, task.id))
+        subscriptions = sum(steady.id in part.task_ids for part in reading._parts)
+        reading.close()
+
+    assert len(reading._known) <= 5
+    assert subscriptions == 1
+
+
 async def test_following_looks_only_at_tasks_that_change(monkeypatch: pytest.MonkeyPatch) -> None:
     node = a_node()
     service = a_service()

@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeSet
+from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.store.store import Store
 from tests.builders import GIB, NOW, a_node, a_service, a_task, make_store
@@ -520,3 +520,15 @@ def test_a_nearly_full_node_is_not_avoided_by_tasks_whose_volume_it_has() -> Non
     store = schedule(full, other, service, *(a_waiting_task(service, slot=n) for n in (1, 2)))
 
     assert placed(store, service) == {other.id: 1, full.id: 1}
+
+
+def test_a_node_forgets_the_host_ports_of_tasks_that_are_gone() -> None:
+    node, service = a_node(), a_service()
+    account = NodeInfo(node, [])
+
+    for port in range(8000, 8010):
+        task = a_task(service, node_id=node.id)
+        task.endpoint.ports.add(publish_mode=pb.PUBLISH_MODE_HOST, published_port=port)
+        account.update([task])
+
+    assert [port for _, port in account._host_ports] == [8009]
