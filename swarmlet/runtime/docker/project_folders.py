@@ -33,6 +33,7 @@ from swarmlet.util.task_set import run_to_completion
 
 _REPORT_SECONDS = 10.0
 _CLOCK_SLACK_NS = 60 * 10**9
+_DEPLOYED_MAX = 10_000
 
 _log = structlog.get_logger(__name__)
 
@@ -100,6 +101,8 @@ class ProjectFolders:
             return
         owner = await self._owner(container) if any(not mount.read_only for mount in folders) else None
         async with self._lock:
+            if len(self._deployed) > _DEPLOYED_MAX:
+                self._deployed = {key: at for key, at in self._deployed.items() if key[0] in self._users}
             for mount in folders:
                 configs, key = _configs(task, mount), (mount.source, task.service_name)
                 if key not in self._deployed or self._deployed[key][0] != configs:
