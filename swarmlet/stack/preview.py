@@ -13,6 +13,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.compose.up.deployed import SOURCE_LABEL
@@ -80,7 +81,7 @@ async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
         *map(_of_payload, plan.payloads),
     ]
     preview.warnings[:0] = plan.warnings
-    _redact(preview.changes, Redaction(plan))
+    _redact(preview.changes, Redaction.of_plan(plan))
     preview.losses = await losses_of_plan(cluster, plan)
     return preview
 
@@ -112,6 +113,9 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
 
 async def _of_one(cluster: Cluster, target: _Target, state: State) -> Preview:
     preview = await _of_services(cluster, [target], state)
+    specs = [spec for spec in (target.current and target.current.spec, target.spec) if spec is not None]
+    if any(STACK_LABEL in spec.labels for spec in specs):
+        _redact(preview.changes, Redaction.of_specs(specs))
     return replace(
         preview, losses=await read_losses(cluster, specs=[target.spec], is_rollback=target.is_rollback)
     )

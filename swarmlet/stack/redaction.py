@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from swarmlet.api import pb
+from swarmlet.compose.interpolation import OutsideValues
 from swarmlet.control.difference import Difference
 from swarmlet.stack.plan import Plan
 
@@ -19,19 +21,28 @@ _COMMANDS: Final = re.compile(r"\.(Command|Args|Test|PreStart)")
 
 
 class Redaction:
-    def __init__(self, plan: Plan) -> None:
-        outside = plan.stack.outside_values
+    def __init__(
+        self, outside: OutsideValues, secrets: Iterable[pb.SecretSpec], deployed: Iterable[pb.ServiceSpec]
+    ) -> None:
         self._has_env_files = bool(outside.of_env_files)
         self._inserted = _longer(outside.inserted, _SECRET_LENGTH_MIN)
         # One variable may fill both a secret and a setting.
-        data = (spec.data.decode(errors="replace").strip() for spec in plan.stack.secrets)
+        data = (spec.data.decode(errors="replace").strip() for spec in secrets)
         self._secrets = {"PRIVATE KEY-----", *_longer(data, _SECRET_LENGTH_MIN)}
         # The variables of the deployed services have what env files had before.
-        deployed = [change.current.spec.task_template for change in plan.services if change.current]
-        earlier = (each.partition("=")[2] for task in deployed for each in task.container_spec.env)
-        self._earlier = _longer(earlier, _PASSWORD_LENGTH_MIN)
+        self._earlier = _longer(_variables(deployed), _PASSWORD_LENGTH_MIN)
         if self._has_env_files:
             self._secrets |= self._earlier | _longer(outside.of_env_files, _PASSWORD_LENGTH_MIN)
+
+    @classmethod
+    def of_plan(cls, plan: Plan) -> Redaction:
+        deployed = (change.current.spec for change in plan.services if change.current)
+        return cls(plan.stack.outside_values, plan.stack.secrets, deployed)
+
+    @classmethod
+    def of_specs(cls, specs: Iterable[pb.ServiceSpec]) -> Redaction:
+        """For a stack's service without the stack's files: any variable may be from an env file."""
+        return cls(OutsideValues(of_env_files=_variables(specs)), (), ())
 
     def hides(self, setting: Difference) -> bool:
         values = [setting.old, setting.new]
@@ -47,6 +58,10 @@ class Redaction:
         """Whether one of the two texts of a diff has a secret, as far as they are shown."""
         texts = ["\n".join(line[1:] for line in lines if line[0] != sign) for sign in "+-"]
         return _contains(texts, self._secrets)
+
+
+def _variables(specs: Iterable[pb.ServiceSpec]) -> set[str]:
+    return {each.partition("=")[2] for spec in specs for each in spec.task_template.container_spec.env}
 
 
 def _longer(texts: Iterable[str], length_min: int) -> set[str]:

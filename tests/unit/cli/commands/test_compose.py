@@ -193,3 +193,31 @@ def test_pull_policy_never_is_said_to_hold_only_in_part(cluster):
     write(Path(), {"compose.yaml": "services: {web: {image: web, pull_policy: never}}"})
 
     assert "nodes still try to pull" in cluster.run("compose", "up").stderr
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "compose up",
+        "service update --rollback shop_web",
+        "service update --env-rm PASSWORD shop_web",
+        "service update --env-add PASSWORD=other shop_web",
+        "service update --args other shop_web",
+    ],
+)
+def test_dry_run_shows_no_line_of_a_mounted_file_and_no_value_of_an_env_file(cluster, words):
+    def write_version(number):
+        web = f"image: web, env_file: web.env, volumes: ['./key:/key:ro'], command: [x, hunter2-{number}]"
+        files = {"web.env": f"PASSWORD=hunter2-{number}", "key": f"hunter2\n{number}\n"}
+        write(Path(), {"compose.yaml": f"name: shop\nservices: {{web: {{{web}}}}}", **files})
+
+    for number in (1, 2):
+        write_version(number)
+        assert cluster.run("compose", "up").exit_code == 0
+    write_version(3)
+
+    for flags in ((), ("--format", "json")):
+        result = cluster.run(*words.split(), "--dry-run", "--exit-code", *flags)
+
+        assert result.exit_code == 2, result.output
+        assert "hunter2" not in result.output

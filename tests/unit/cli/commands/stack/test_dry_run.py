@@ -129,7 +129,7 @@ def test_an_update_of_a_service_and_its_rollback(shop: Cluster) -> None:
     assert refused.exit_code == 1 and "already in use" in refused.output
     assert shop.versions() == before
     shop.run("service", "update", "--detach", "--env-add", "COLOUR=red", "shop_web")
-    assert 'Env[COLOUR]: "red" -> "green"' in dry_run("--rollback").stdout
+    assert "Env[COLOUR]: changed (not shown)" in dry_run("--rollback").stdout
 
 
 def test_credentials_are_a_change_only_if_they_differ(shop: Cluster, monkeypatch) -> None:
