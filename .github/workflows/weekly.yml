@@ -21,3 +21,20 @@ jobs:
     uses: ./.github/workflows/ci.yml
     with:
       command: bash .ci/run tests/unit/test_longrun.py && tools/on_demand.sh longrun
+  # Users get the newest patch release of the router's image, with its security fixes. conda-forge lags behind.
+  default-router:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends nginx
+      - run: python3 -m venv .venv && .venv/bin/pip install -q -c requirements.lock -e '.[dev]'
+      - run: |
+          image=$(.venv/bin/python -c 'from swarmlet.api.routes import router; print(router.DEFAULT_IMAGE)')
+          docker cp "$(docker create "$image"):/usr/local/bin/traefik" .venv/bin
+          PATH=$PWD/.venv/bin:$PATH
+          traefik version && nginx -v
+          tools/check.sh -m 'slow or not slow' tests/unit/agent/test_router_requests.py
