@@ -29,8 +29,8 @@ from swarmlet.dashboard.dependencies import until_ended
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
-from swarmlet.stack.losses import read_losses
-from swarmlet.stack.rollback import rollback_target
+from swarmlet.stack.losses import losses_of_plan, read_losses
+from swarmlet.stack.rollback import plan_rollback, rollback_target
 
 _ATTEMPTS: Final = 5
 """How often a change is tried while it conflicts with others."""
@@ -274,6 +274,16 @@ async def _deploy_stack(requested: ActionRequest) -> Warnings:
     return await stacks.deploy(requested.body, requested.node, requested.control, requested.worker)
 
 
+async def _roll_back_stack(requested: ActionRequest) -> Warnings:
+    # The daemon's own rights: the checks need the cluster's settings, which no token may read.
+    cluster = partial(send_request, requested.node.control())
+    plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"))
+    losses = [*map(describe_loss, await losses_of_plan(cluster, plan))]
+    if requested.body.get("askFirst") is True and (losses or plan.warnings[1:]):
+        raise _Unconfirmed(*losses, *plan.warnings)
+    return await stacks.carry_out(plan, requested.control, losses)
+
+
 ACTIONS: Final[Mapping[str, Action]] = {
     "service scale": _scale,
     "service update": _update,
@@ -288,5 +298,6 @@ ACTIONS: Final[Mapping[str, Action]] = {
     "secret rm": _removing("secret"),
     "config rm": _removing("config"),
     "stack deploy": _deploy_stack,
+    "stack rollback": _roll_back_stack,
     "stack rm": _remove_stack,
 }

@@ -75,6 +75,11 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     """
     plan, _, warnings = await _plan(body, node, worker)
     warnings += map(describe_loss, await losses_of_plan(partial(send_request, control), plan))
+    return await carry_out(plan, control, warnings)
+
+
+async def carry_out(plan: Plan, control: ControlInterface, warnings: list[str]) -> list[str]:
+    """Returns `warnings` with those of the deployment. Raises SwarmletError."""
     async with PageProgress(control, plan.stack.name) as progress:
         progress.warnings += warnings
         deployment = Deployment(plan, partial(send_request, control), progress, is_edit=True)

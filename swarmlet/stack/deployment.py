@@ -16,7 +16,9 @@ from typing import Any, Final, Protocol
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
 from swarmlet.api.routes.spec import in_order, route_name
+from swarmlet.control.revision_changes import is_same_revision
 from swarmlet.stack.edit import merged
+from swarmlet.stack.history import deployment_id
 from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.route_moves import Handover, RouteMove
@@ -24,6 +26,8 @@ from swarmlet.stack.state import Cluster
 
 _ATTEMPTS: Final = 10
 """How often the update of a service is tried while it conflicts with others."""
+_REMOVED_MAX: Final = 50
+"""How many removed services a revision names."""
 
 
 class Progress(Protocol):
@@ -66,6 +70,9 @@ class Deployment:
         self._other_users = {change.key for change in plan.other_users}
         self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
+        self._id = ""
+        self.can_be_undone = False
+        """Whether it has given an existing service a new revision."""
         self.refused: dict[str, str] = {}
         """By key, why services were not deployed: what they depend on has not come up."""
 
@@ -84,6 +91,7 @@ class Deployment:
                 self._progress.warn(warning)
         for payload in plan.payloads:
             self._ids[payload.kind, payload.spec.name] = await self._store(payload)
+        self._id = deployment_id(map(self._spec_of, plan.services))
         # Before the services, which may need their ports.
         for service in plan.removed:
             if not self._moves_from(service, Handover.REMOVED):
@@ -126,7 +134,7 @@ class Deployment:
                 change.current, targets
             ):
                 with _failing_to(f"update service {change.spec.name}"):
-                    await self._update(self._spec_of(change), change.current)
+                    await self._update(change, self._spec_of(change), change.current)
 
     async def _may_give_up_routes(self, service: pb.Service, targets: Sequence[str]) -> bool:
         """Waits for the new owners of a service's routes, and returns whether they have come up."""
@@ -202,25 +210,45 @@ class Deployment:
             spec.endpoint_spec.routes.extend(routes)
         warnings: Sequence[str] = ()
         if service is None:
-            response = await self._create("service", spec, moving_routes=self._moving, losses_shown=True)
+            response = await self._create("service", spec, **self._options(change))
             service = pb.Service(id=response.service_id, spec=spec, spec_version=pb.Version(index=1))
             warnings = response.warnings
         else:
-            self._progress.report(f"Updating service {spec.name} (id: {service.id})")
+            if change.revision:
+                self._progress.report(f"Rolling back service {spec.name} to revision {change.revision}")
+            elif change.starts_rollout or (self._plan.is_deployment and not self._plan.stack.is_project):
+                # Docker's `stack deploy` names unchanged services too.
+                self._progress.report(f"Updating service {spec.name} (id: {service.id})")
             # An update without changes still resumes a paused one, or stores new credentials.
             if change.starts_rollout or spec.task_template.container_spec.pull_auth:
                 with _failing_to(f"update service {spec.name}"):
-                    response = await self._update(spec, service)
+                    response = await self._update(change, spec, service)
                     if response.service.update_status.state == pb.UPDATE_STATE_PAUSED:
                         # Scaling alone does not try a failed pre_start again; deploying does.
-                        response = await self._update(spec, response.service)
+                        response = await self._update(change, spec, response.service)
+                self.can_be_undone |= not is_same_revision(change.requested, service.spec)
                 service, warnings = response.service, response.warnings
         del self.pending[change.key]
         for warning in warnings:
             self._progress.warn(warning)
         self._follow(change.key, service, is_changed=is_changed)
 
-    async def _update(self, spec: pb.ServiceSpec, planned: pb.Service) -> Any:
+    def _options(self, change: ServiceChange) -> dict[str, Any]:
+        """The other fields of the request that creates or updates the service."""
+        stack = self._plan.stack
+        options: dict[str, Any] = {"moving_routes": self._moving, "losses_shown": True}
+        if not self._plan.is_deployment:
+            return options | (
+                {"rollback": "revision", "revision": change.revision} if change.revision else {}
+            )
+        record = pb.Deployment(id=self._id, stack=stack.name, is_project=stack.is_project)
+        record.removed.extend(service.spec.name for service in self._plan.removed[:_REMOVED_MAX])
+        if not self._is_edit and change.key in stack.services:
+            record.key, record.must_complete = change.key, change.key in stack.completing
+            record.needs.extend(change.needs)
+        return options | {"deployment": record}
+
+    async def _update(self, change: ServiceChange, spec: pb.ServiceSpec, planned: pb.Service) -> Any:
         async def attempt() -> Any:
             # It may have changed since the plan, while other services were waited for.
             current = (await self._cluster("get_service", reference=planned.id)).service
@@ -228,15 +256,8 @@ class Deployment:
             is_merged = is_partial and current.spec != planned.spec
             requested = merged(planned.spec, spec, current.spec) if is_merged else spec
             keep_scale(requested.mode, current.spec.mode)
-            version = current.version.index
-            return await self._cluster(
-                "update_service",
-                service_id=current.id,
-                version=version,
-                spec=requested,
-                moving_routes=self._moving,
-                losses_shown=True,
-            )
+            fields = {"service_id": current.id, "version": current.version.index, **self._options(change)}
+            return await self._cluster("update_service", spec=requested, **fields)
 
         for _ in range(_ATTEMPTS - 1):
             with suppress(Conflict):

@@ -49,4 +49,5 @@ async def losses_of_plan(cluster: Cluster, plan: Plan) -> Sequence[pb.Loss]:
         other_service_names=sorted(stack.inactive),
         foreign_service_names=[change.requested.name for change in plan.other_users],
         is_project=stack.is_project,
+        is_rollback=any(change.revision for change in plan.services),
     )

@@ -73,6 +73,8 @@ class ServiceChange:
     """The keys of the services that have to be up before this one is created or changed."""
     kept_versions: Ids
     """The secrets and configs of which it keeps the version that it has."""
+    revision: int = 0
+    """The revision that it is rolled back to, if any."""
 
     @property
     def requested(self) -> pb.ServiceSpec:
@@ -115,6 +117,8 @@ class Plan:
     """Those that stay valid."""
     warnings: Sequence[str]
     moves: Sequence[RouteMove]
+    is_deployment: bool = True
+    """False if it comes from no files, and so is nothing that a rollback of the stack undoes."""
 
 
 def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force: bool = False) -> Plan:

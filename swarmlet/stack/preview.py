@@ -74,7 +74,7 @@ async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
     targets = [_Target(service, None) for service in plan.removed]
     for change in (*plan.services, *plan.other_users):
         after = [f"{plan.stack.name}_{need}" for need in change.needs]
-        targets.append(_Target(change.current, change.requested, after=after))
+        targets.append(_Target(change.current, change.requested, after, is_rollback=bool(change.revision)))
     preview = await _of_services(cluster, targets, state, plan.networks)
     preview.changes[:0] = [
         *(Change(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),

@@ -1,12 +1,20 @@
-"""The spec that a rollback would store, so that its losses can be shown first. Pure."""
+"""What a rollback of a service or of a stack would store, so that its losses can be shown first."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from copy import deepcopy
+from dataclasses import replace
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.control.resources.revisions import with_present_backup
-from swarmlet.control.revision_changes import is_same_revision, scale_like
+from swarmlet.control.revision_changes import HistoryEntry, is_same_revision, readable_spec, scale_like
+from swarmlet.stack.history import ServiceHistory, plan_specs, read_histories
+from swarmlet.stack.plan import Plan
+from swarmlet.stack.references import refer_by_id, versions_of
+from swarmlet.stack.state import Cluster, State
 
 
 def rollback_target(
@@ -37,3 +45,96 @@ def rollback_target(
     return spec, [
         f"service {name} keeps its present backup settings"
     ] if spec.backup != earlier.backup else []
+
+
+async def plan_rollback(
+    cluster: Cluster, stack: str, *, steps: int = 1, force: bool = False
+) -> tuple[Plan, State]:
+    """Plans to undo the last `steps` deployments; the plan's warnings say what stays. Raises SwarmletError.
+
+    A rollback is no deployment, so running it again only completes it. `force` also undoes later changes.
+    """
+    histories = await read_histories(cluster, stack)
+    deployments = _deployments(stack, histories)
+    if not 0 < steps <= len(deployments):
+        raise FailedPrecondition(
+            f"cannot undo {steps} of the {len(deployments)} recorded deployments of stack {stack}. Those by "
+            'Docker\'s client or an older version are undone with "swarmlet service rollback SERVICE"'
+        )
+    undone = [each for deployment in deployments[-steps:] for each in deployment]
+    removed = sorted({name for _, each in undone for name in each.deployment.removed} - histories.keys())
+    notes = [f"service {name} was removed, and does not come back: deploy its files" for name in removed]
+    networks = {("network", each.spec.name): each.id for each in (await cluster("list_networks")).networks}
+    specs, numbers, problems = [], {}, []
+    for name, number in {name: each.number - 1 for name, each in reversed(undone)}.items():
+        service, entries = histories[name].service, histories[name].entries
+        target = next((each.revision for each in entries if each.revision.number == number), None)
+        if not number:
+            notes.append(f'service {name} was added, and stays: "swarmlet service rm {name}" removes it')
+        elif histories[name].role.must_complete or (
+            is_job(service.spec.mode) and not schedule_of(service.spec.mode)
+        ):
+            notes.append(f"service {name} runs once, and is not run again: what it did to data stays")
+        elif target is None or target.obstacle:
+            why = "it is no longer in the history" if target is None else target.obstacle
+            problems.append(f"service {name} cannot go back to revision {number}: {why}")
+        else:
+            earlier = pb.ServiceRevision(number=number, spec=readable_spec(target))
+            spec, kept = rollback_target(service, [earlier], number)
+            assert spec is not None
+            refer_by_id(spec, {**networks, **versions_of(spec)})
+            notes += kept
+            if _differ_in_restarts_alone(spec, service.spec):
+                specs.append(service.spec)
+                continue
+            specs.append(spec)
+            numbers[name] = number
+            if service.spec.pre_start.steps:
+                notes.append(f"what the pre_start steps of service {name} did to data stays")
+            later = [e.summary for e in entries if e.revision.number > number and _is_by_hand(e)]
+            if later and not force:
+                problems.append(
+                    f"service {name} was changed since ({'; '.join(later)}): --force undoes that too"
+                )
+    if problems:
+        raise FailedPrecondition("\n".join([*problems, "Nothing was changed"]))
+    when = f"the deployment of {undone[0][1].created_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
+    if not specs:
+        raise FailedPrecondition("\n".join([*notes, f"{when} changed no service that can be rolled back"]))
+    further = f": --steps {steps + 1} goes further back" * (steps < len(deployments))
+    head = f"Going back to before {when}" if numbers else f"Already back to before {when}{further}"
+    plan, state = await plan_specs(cluster, stack, histories, specs)
+    changes = [replace(each, revision=numbers.get(each.spec.name, 0)) for each in plan.services]
+    return replace(plan, services=changes, warnings=[head, *notes]), state
+
+
+def _deployments(
+    stack: str, histories: Mapping[str, ServiceHistory]
+) -> list[list[tuple[str, pb.ServiceRevision]]]:
+    """The revisions of each deployment, with the names of their services; the oldest first."""
+    found: list[list[tuple[str, pb.ServiceRevision]]] = []
+    edited: set[str] = set()
+    every = [(name, entry) for name, history in histories.items() for entry in history.entries]
+    for name, entry in sorted(every, key=lambda each: each[1].revision.created_at.ToNanoseconds()):
+        deployment = entry.revision.deployment
+        if deployment.stack == stack:
+            # The same files continue a deployment, unless they overwrite a change by hand.
+            if not found or found[-1][0][1].deployment.id != deployment.id or name in edited:
+                found.append([])
+                edited.clear()
+            found[-1].append((name, entry.revision))
+        elif _is_by_hand(entry):
+            edited.add(name)
+    return found
+
+
+def _is_by_hand(entry: HistoryEntry) -> bool:
+    """Whether something else than a deployment has changed settings that a rollback would undo."""
+    is_kept = all(each.path.startswith(("TaskTemplate.ForceUpdate", "Backup")) for each in entry.changes)
+    return not (is_kept or entry.revision.is_rollback or entry.revision.deployment.id)
+
+
+def _differ_in_restarts_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    copy = deepcopy(one)
+    copy.task_template.force_update = other.task_template.force_update
+    return is_same_revision(copy, other)

@@ -574,6 +574,7 @@ class CreateServiceRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     losses_shown: _builtins.bool
     @_builtins.property
@@ -582,6 +583,8 @@ class CreateServiceRequest(_message.Message):
     def moving_routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in UpdateServiceRequest."""
 
+    @_builtins.property
+    def deployment(self) -> _history_pb2.Deployment: ...
     def __init__(
         self,
         *,
@@ -589,10 +592,11 @@ class CreateServiceRequest(_message.Message):
         spec: _specs_pb2.ServiceSpec | None = ...,
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
         losses_shown: _builtins.bool = ...,
+        deployment: _history_pb2.Deployment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -638,6 +642,7 @@ class UpdateServiceRequest(_message.Message):
     PROMOTE_FIELD_NUMBER: _builtins.int
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
     version: _builtins.int
@@ -658,6 +663,10 @@ class UpdateServiceRequest(_message.Message):
         them from it. From feature level 4 on.
         """
 
+    @_builtins.property
+    def deployment(self) -> _history_pb2.Deployment:
+        """For the revision that the update makes."""
+
     def __init__(
         self,
         *,
@@ -671,10 +680,11 @@ class UpdateServiceRequest(_message.Message):
         promote: _builtins.bool = ...,
         losses_shown: _builtins.bool = ...,
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
+        deployment: _history_pb2.Deployment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3087,12 +3097,15 @@ class RunTaskRequest(_message.Message):
     ENTRYPOINT_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     ACCEPTS_SECOND_WRITER_FIELD_NUMBER: _builtins.int
+    READ_ONLY_DATA_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """A service, or one of its slots as in ServiceLogsRequest."""
     node: _builtins.str
     """A reference, as in GetNodeRequest; empty: the node with the service's data, or any."""
     accepts_second_writer: _builtins.bool
     """The user has accepted the warning about a second writer, so it is not repeated."""
+    read_only_data: _builtins.bool
+    """Mount read-only where the service keeps data. From feature level 5 on."""
     @_builtins.property
     def spec(self) -> _operations_pb2.ExecSpec:
         """The command takes the place of the service's arguments, not of its entrypoint."""
@@ -3112,10 +3125,11 @@ class RunTaskRequest(_message.Message):
         entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         node: _builtins.str = ...,
         accepts_second_writer: _builtins.bool = ...,
+        read_only_data: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_second_writer", b"accepts_second_writer", "entrypoint", b"entrypoint", "input", b"input", "node", b"node", "reference", b"reference", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_second_writer", b"accepts_second_writer", "entrypoint", b"entrypoint", "input", b"input", "node", b"node", "read_only_data", b"read_only_data", "reference", b"reference", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -84,6 +84,7 @@ class ServiceRevision(_message.Message):
     RESTORES_FIELD_NUMBER: _builtins.int
     NETWORK_NAMES_FIELD_NUMBER: _builtins.int
     OBSTACLE_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     number: _builtins.int
     """From 1, per service."""
@@ -106,6 +107,10 @@ class ServiceRevision(_message.Message):
     def network_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """By id, for the spec's networks: they may be removed later."""
 
+    @_builtins.property
+    def deployment(self) -> Global___Deployment:
+        """Absent unless the deployment of a stack made it."""
+
     def __init__(
         self,
         *,
@@ -118,11 +123,59 @@ class ServiceRevision(_message.Message):
         restores: _builtins.int = ...,
         network_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         obstacle: _builtins.str = ...,
+        deployment: Global___Deployment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "is_rollback", b"is_rollback", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "is_rollback", b"is_rollback", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceRevision: _TypeAlias = ServiceRevision  # noqa: Y015
+
+@_typing.final
+class Deployment(_message.Message):
+    """The deployment of a stack, as one of its services took part in it. Only clients read it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    IS_PROJECT_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    NEEDS_FIELD_NUMBER: _builtins.int
+    MUST_COMPLETE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The same for all its services, and when the same files are deployed again."""
+    stack: _builtins.str
+    is_project: _builtins.bool
+    key: _builtins.str
+    """The service's name in the files; empty for an edit, which does not know the following fields."""
+    must_complete: _builtins.bool
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services that it removed."""
+
+    @_builtins.property
+    def needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The keys of the services that it waits for."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        is_project: _builtins.bool = ...,
+        removed: _abc.Iterable[_builtins.str] | None = ...,
+        key: _builtins.str = ...,
+        needs: _abc.Iterable[_builtins.str] | None = ...,
+        must_complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Deployment: _TypeAlias = Deployment  # noqa: Y015

@@ -1569,7 +1569,10 @@ class ReplicatedMode(_message.Message):
 
     REPLICAS_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
+    STOPPED_REPLICAS_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
+    stopped_replicas: _builtins.int
+    """Of a service that `compose stop` has scaled to 0: what `compose start` brings back."""
     @_builtins.property
     def autoscale(self) -> Global___Autoscale:
         """Absent: replicas are as the user says."""
@@ -1579,10 +1582,11 @@ class ReplicatedMode(_message.Message):
         *,
         replicas: _builtins.int | None = ...,
         autoscale: Global___Autoscale | None = ...,
+        stopped_replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "autoscale", b"autoscale", "replicas", b"replicas"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "autoscale", b"autoscale", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "autoscale", b"autoscale", "replicas", b"replicas", "stopped_replicas", b"stopped_replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replicas: _TypeAlias = _typing.Literal["replicas"]  # noqa: Y015
     _WhichOneofArgType__replicas: _TypeAlias = _typing.Literal["_replicas", b"_replicas"]  # noqa: Y015

@@ -17,6 +17,7 @@ from swarmlet.registry.reference import have_same_registry
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
 
+DEPLOYMENT_BYTES_MAX: Final = 16 << 10
 _ROLLED_BACK: Final = (
     pb.UPDATE_STATE_ROLLBACK_STARTED,
     pb.UPDATE_STATE_ROLLBACK_PAUSED,
@@ -61,6 +62,8 @@ def new_revisions(
         author=author,
         network_names=_network_names(view, service.spec),
     )
+    if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:
+        revision.deployment.CopyFrom(request.deployment)
     update = request if isinstance(request, pb.UpdateServiceRequest) else pb.UpdateServiceRequest()
     status = service.update_status
     revision.is_rollback = update.rollback not in ("", "none") or (
@@ -76,6 +79,12 @@ def new_revisions(
         ]
         revision.restores = update.revision if update.revision in same else max(same, default=0)
     return [*added, revision]
+
+
+def check_deployment(deployment: pb.Deployment) -> None:
+    """Raises InvalidArgument if a revision cannot keep it."""
+    if deployment.ByteSize() > DEPLOYMENT_BYTES_MAX:
+        raise InvalidArgument(f"the names of its dependencies take more than {DEPLOYMENT_BYTES_MAX} bytes")
 
 
 def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.ServiceSpec:

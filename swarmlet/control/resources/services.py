@@ -39,6 +39,7 @@ from swarmlet.control.names import generate_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
 from swarmlet.control.resources.revisions import (
+    check_deployment,
     network_names,
     rejoin_networks,
     revisions_of,
@@ -110,6 +111,7 @@ class Services(ControlBase):
             requested.name = generate_name(self.rng, lambda name: view.services.by_name(name) is not None)
         validate_service_spec(requested)
         check_settings(requested)
+        check_deployment(request.deployment)
         lost: list[str] = []
 
         def create(transaction: Transaction) -> None:
@@ -137,6 +139,7 @@ class Services(ControlBase):
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
         if request.rollback not in ("", "none", ROLLBACK_PREVIOUS, ROLLBACK_REVISION):
             raise InvalidArgument(f"unrecognized rollback option {request.rollback}")
+        check_deployment(request.deployment)
         is_rollback = request.rollback in (ROLLBACK_PREVIOUS, ROLLBACK_REVISION)
         requested_for = pb.Service(id=request.service_id)
         lost: list[str] = []

@@ -189,6 +189,9 @@ export const removeNode = (node) =>
 
 // ---- the rest
 
+export const rollBackStack = (name) =>
+  simple("rollback", "stack", { id: name, name }, `Roll back ${name}`, "Its last deployment is undone in every service that it changed. Replicas and data stay.", { verb: "Roll back" });
+
 export const remove = (noun, row, then) =>
   simple("rm", noun, row, `Remove ${noun} ${row.name}`, "This cannot be undone.", { danger: true, id: row.id ?? row.name, then });
 

@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, named, nameOf } from "./state.js";
 import { Ago, byName, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf } from "./parts.js";
-import { Command, commandLine, Do, mayChange, remove, tell } from "./changes.js";
+import { Command, commandLine, Do, mayChange, remove, rollBackStack, tell } from "./changes.js";
 import { problemOf, ServiceTable } from "./services.js";
 
 const inStack = (kind, name) => [...all(kind).values()].filter((row) => row.stack === name).sort(byName);
@@ -45,6 +45,7 @@ export function Stack({ name, part }) {
   return html`<${Page} title=${name} about=${count(services.length, "service")}
       actions=${html`<a class="button" href="/logs?stack=${encodeURIComponent(name)}">Logs</a>
         ${mayChange() && html`<a class="button" href="${href("stacks", name)}/edit">Edit</a>`}
+        <${Do} act=${() => rollBackStack(name)}>Roll back<//>
         <${Do} act=${() => remove("stack", { name }, () => go("/stacks"))}>Remove<//>`} />
     <${ServiceTable} rows=${services} />
     <${Facts} of=${[

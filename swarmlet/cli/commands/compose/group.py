@@ -9,6 +9,7 @@ import click
 from swarmlet.cli import pb
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
+from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, rollback_flags
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
@@ -63,6 +64,15 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     if given["build"] and given["no_build"]:
         raise CliError("--build and --no-build are incompatible")
     deploy_project(options, project.read(args), given)
+
+
+@compose.command("rollback", help=ROLLBACK_HELP)
+@rollback_flags
+@click.pass_obj
+def rollback(options: GlobalOptions, /, **given: Any) -> None:
+    from swarmlet.cli.commands.stack.deploy import roll_back_stack
+
+    roll_back_stack(options.connect(), project.name(), given)
 
 
 @compose.command("down")

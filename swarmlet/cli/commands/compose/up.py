@@ -10,7 +10,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.cli.commands.compose.project import warnings_of
-from swarmlet.cli.commands.stack.deploy import deploy_stack
+from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.terminal import one_line
@@ -60,5 +60,6 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
         "detach": given["detach"] and not given["wait"],
     }
     claims = plan_claims(stack.services.values(), volumes, nodes)
-    deploy_stack(client, replace(stack, is_project=True), {**given, **flags}, claims)
+    plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
+    carry_out(client, plan, state, {**given, **flags}, claims)
     warn(map(one_line, conflict_warnings(list(stack.services.values()), client.find(pb.Node))))

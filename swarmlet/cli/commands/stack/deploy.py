@@ -8,10 +8,12 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.build import build_images
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
-from swarmlet.cli.dry_run import show_preview
+from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
+from swarmlet.cli.errors import CliError
 from swarmlet.cli.images import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.output.screen import display_for
@@ -21,21 +23,16 @@ from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
 from swarmlet.compose.convert import Stack
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
-from swarmlet.stack.plan import make_plan
+from swarmlet.stack.plan import Plan, make_plan
 from swarmlet.stack.preview import preview_plan
-from swarmlet.stack.state import read_state
+from swarmlet.stack.rollback import plan_rollback
+from swarmlet.stack.state import State, read_state
 
 RESOLUTIONS = ("always", "changed", "never")
 
 
-def deploy_stack(
-    client: Client, stack: Stack, given: Mapping[str, Any], claims: Mapping[str, pb.Node] | None = None
-) -> None:
-    """Plans and deploys the stack.
-
-    `given` are the command's flags; `claims` the nodes of new volumes, by their names. Raises SwarmletError,
-    and CliError for services that do not run.
-    """
+def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[Plan, State]:
+    """Builds and pins the stack's images, and plans its deployment."""
     built = build_images(client, stack, given) if stack.builds else set()
     cluster = cluster_of(client)
     state = result_of(read_state(cluster, stack))
@@ -48,10 +45,32 @@ def deploy_stack(
             by_resolution.setdefault(when, []).append(change.spec)
     for when, specs in by_resolution.items():
         put_images(client, specs, state.services, {**given, "resolve_image": when})
+    return plan, state
+
+
+def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:
+    check_dry_run_flags(given)
+    planning = plan_rollback(cluster_of(client), name, steps=given["steps"], force=given["force"])
+    carry_out(client, *result_of(planning), given)
+
+
+def carry_out(
+    client: Client,
+    plan: Plan,
+    state: State,
+    given: Mapping[str, Any],
+    claims: Mapping[str, pb.Node] | None = None,
+) -> None:
+    """Shows what the plan loses, and carries it out. A command with --allow-data-loss refuses without it.
+
+    `given` are the command's flags; `claims` the nodes of new volumes, by their names. Raises SwarmletError,
+    and CliError for services that do not run.
+    """
+    cluster, stack = cluster_of(client), plan.stack
     losses = result_of(losses_of_plan(cluster, plan))
-    if stack.is_project and not given["allow_data_loss"]:
+    if not given.get("allow_data_loss", True):
         refuse_data_loss(losses, ALLOW_FLAG)
-    if given["dry_run"]:
+    if given.get("dry_run"):
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return
     Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
@@ -61,17 +80,23 @@ def deploy_stack(
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
         progress = _Terminal(client, stack.name, waiting, given)
-        deployment = Deployment(plan, cluster, progress)
+        deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
             result_of(deployment.run())
             if not given["detach"]:
                 result_of(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
+            waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
+        except (CliError, SwarmletError) as error:
+            lines = [str(error)]
+            if deployment.can_be_undone and plan.is_deployment:
+                command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
+                lines.append(f"To undo this deployment in all services: `swarmlet {command}`")
+            raise CliError("\n".join(lines)) from None
         except KeyboardInterrupt:
             if left := [change.spec.name for change in deployment.pending.values()]:
                 click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
-    waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
 
 
 class _Terminal:

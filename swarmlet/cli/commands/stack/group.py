@@ -13,13 +13,22 @@ import click
 from swarmlet.cli import pb
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
+from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag, names, words
-from swarmlet.cli.framework.flags import filter_flag, format_flag, list_flags, quiet_flag, task_flags
+from swarmlet.cli.framework.flags import (
+    detach_flag,
+    filter_flag,
+    format_flag,
+    list_flags,
+    quiet_flag,
+    task_flags,
+    together,
+)
+from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.requests import count_stacks, filters_of, stack_filter, warn
-from swarmlet.cli.values import natural_key
+from swarmlet.cli.values import natural_key, parse_uint
 from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
 
 if TYPE_CHECKING:
@@ -44,7 +53,18 @@ Waits until all services run as the file says, unless --detach is given, and fai
 does not. A service that depends on another with "condition: service_healthy" is created or
 changed once that one is healthy, even with --detach.
 """
+ROLLBACK_HELP = """Undo the last deployment in every service that it changed
 
+Images, settings, files and secrets go back, in the order of the services' dependencies. Numbers
+of replicas, data and backups stay, as do services that were added or that run once.
+"""
+change_flags = together(allow_flag, detach_flag, quiet_flag, wait_timeout_flag)
+rollback_flags = together(
+    change_flags,
+    dry_run_flags,
+    BoolFlag.option("--force", help="Also undo what was changed in these services since"),
+    click.option("--steps", type=Flag("uint", parse_uint), default=1, help="Undo this many deployments"),
+)
 
 _complete = names("stacks")
 
@@ -83,7 +103,7 @@ def stack() -> None:
 @click.pass_obj
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
     from swarmlet.api.errors import InvalidArgument
-    from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, deploy_stack
+    from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
     from swarmlet.compose.convert import convert
     from swarmlet.compose.limits import read_file
     from swarmlet.compose.project import read
@@ -107,7 +127,17 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
         validate(project, desired)
     finally:
         warn([*project.warnings, *_compose_hints(project, options)])
-    deploy_stack(options.connect(), desired, given)
+    client = options.connect()
+    carry_out(client, *plan_stack(client, desired, given), given)
+
+
+@stack.command("rollback", usage="[OPTIONS] STACK", completes=_complete, help=ROLLBACK_HELP)
+@rollback_flags
+@click.pass_obj
+def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    from swarmlet.cli.commands.stack.deploy import roll_back_stack
+
+    roll_back_stack(options.connect(), _stack_name(args[0]), given)
 
 
 @stack.command("config")
