@@ -102,7 +102,9 @@ def _of_update(plan: _Plan, current: pb.Service, spec: pb.ServiceSpec) -> Iterat
     yield from _replaced(plan, current, spec)
     yield from _released(plan, current, spec)
     if _is_stopped(spec):
-        yield from _forgotten(plan, current, placement)
+        # `compose stop` promises that `start` finds the data again.
+        kind = pb.LOSS_KIND_LEFT_BEHIND if spec.mode.replicated.stopped_replicas else pb.LOSS_KIND_RISK
+        yield from _forgotten(plan, current, placement, kind)
         return
     order = (spec.rollback_config if plan.is_rollback else spec.update_config).order
     if not plan.is_rollback and order == pb.UPDATE_ORDER_START_FIRST != current.spec.update_config.order:
@@ -182,7 +184,7 @@ def _of_removed(plan: _Plan, service: pb.Service) -> Iterator[pb.Loss]:
     successors = [plan.specs[name] for name, former in plan.renamed.items() if former.id == service.id]
     yield from _ended_backup(service.spec, successors[0] if successors else None)
     if not successors:
-        yield from _forgotten(plan, service, service.spec.task_template.placement)
+        yield from _forgotten(plan, service, service.spec.task_template.placement, pb.LOSS_KIND_RISK)
 
 
 def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Iterator[pb.Loss]:
@@ -191,7 +193,9 @@ def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Itera
         yield pb.Loss(kind=pb.LOSS_KIND_BACKUP_ENDS, service=before.name, text=text)
 
 
-def _forgotten(plan: _Plan, service: pb.Service, placement: pb.Placement) -> Iterator[pb.Loss]:
+def _forgotten(
+    plan: _Plan, service: pb.Service, placement: pb.Placement, kind: pb.LossKind.ValueType
+) -> Iterator[pb.Loss]:
     """Data that stays when all tasks of a service end, but to which nothing leads a later task."""
     for task in () if ignores_claims(placement) else plan.tasks_of(service):
         unnamed = [] if inherits_unnamed(task, placement) else unnamed_data(plan.view, task)
@@ -199,7 +203,7 @@ def _forgotten(plan: _Plan, service: pb.Service, placement: pb.Placement) -> Ite
         host = plan.view.hostname(task.node_id)
         for each in (*lost, *unnamed):
             yield pb.Loss(
-                kind=pb.LOSS_KIND_RISK,
+                kind=kind,
                 service=task.service_name,
                 text=f"the data of service {task.service_name} at {each.target} stays in {each} on "
                 f"{host}, but a later task may start without it",
