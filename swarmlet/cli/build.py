@@ -23,7 +23,7 @@ from swarmlet.cli.image_push import node_platforms, push, run_docker, saved_imag
 from swarmlet.cli.images import pinned_push
 from swarmlet.cli.output.screen import display_for
 from swarmlet.compose import IMAGE_LABEL
-from swarmlet.compose.build import SERVICE_CONTEXT, build_arguments
+from swarmlet.compose.build import build_arguments, service_contexts
 from swarmlet.compose.convert import Stack
 from swarmlet.registry.reference import with_tag
 
@@ -35,7 +35,7 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
     tells whether a service would change, but pushes nothing.
     """
     platforms = node_platforms(client)
-    images = {key: with_tag(stack.services[key].labels[IMAGE_LABEL]) for key in stack.builds}
+    images = {key: with_tag(stack.images[key]) for key in stack.builds}
     built: dict[str, list[Variant]] = {}
     with ExitStack() as files:
         for key in _build_order(stack.builds):
@@ -61,7 +61,7 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
 def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Sorts the services so that each comes after those whose images are among its build contexts."""
     needs = {
-        key: [each for each in _service_contexts(build).values() if each in builds]
+        key: [each for each in service_contexts(build).values() if each in builds]
         for key, build in builds.items()
     }
     try:
@@ -70,23 +70,14 @@ def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:
         raise CliError(f"these builds need each other: {' -> '.join(error.args[1])}") from None
 
 
-def _service_contexts(build: Mapping[str, Any]) -> dict[str, str]:
-    contexts = build.get("additional_contexts", {}).items()
-    return {
-        name: each.removeprefix(SERVICE_CONTEXT)
-        for name, each in contexts
-        if each.startswith(SERVICE_CONTEXT)
-    }
-
-
 def _with_images(key: str, stack: Stack) -> Mapping[str, Any]:
     """The service's build, with images in place of the contexts that name services."""
     build = stack.builds[key]
     contexts = dict(build.get("additional_contexts", {}))
-    for name, other in _service_contexts(build).items():
-        if other not in stack.services:
+    for name, other in service_contexts(build).items():
+        if other not in stack.images:
             raise CliError(f'the build of service {key} needs the undefined service "{other}"')
-        contexts[name] = f"docker-image://{stack.services[other].labels[IMAGE_LABEL]}"
+        contexts[name] = f"docker-image://{stack.images[other]}"
     return {**build, "additional_contexts": contexts}
 
 

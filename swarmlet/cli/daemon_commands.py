@@ -28,7 +28,7 @@ from swarmlet.cli.output.terminal import escaped
 from swarmlet.cli.root import cli
 from swarmlet.node.manager_loader import is_replaced
 
-_OF_THE_PROGRAM = ("context", "lab")
+_OF_THE_PROGRAM = ("compose", "context", "lab")
 """Nouns whose completion depends on the environment of the user's program."""
 _THREADS = 2
 """Commands that run at the same time; they share the processor time of the daemon's event loop."""

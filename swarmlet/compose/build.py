@@ -59,3 +59,12 @@ def _csv(*fields: str) -> str:
     line = io.StringIO()
     csv.writer(line, lineterminator="").writerow(fields)
     return line.getvalue()
+
+
+def service_contexts(build: Mapping[str, Any]) -> dict[str, str]:
+    contexts = build.get("additional_contexts", {}).items()
+    return {
+        name: each.removeprefix(SERVICE_CONTEXT)
+        for name, each in contexts
+        if each.startswith(SERVICE_CONTEXT)
+    }

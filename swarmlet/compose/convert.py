@@ -44,8 +44,10 @@ class Stack:
     """For each service, those that must be healthy or complete before it is created or changed."""
     completing: Set[str] = frozenset()
     """Services that others need to be complete: jobs, and services that run once."""
-    builds: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    builds: Mapping[str, dict[str, Any]] = field(default_factory=dict)
     """By the name in the file, the `build` sections of services, as `docker compose config` shows them."""
+    images: Mapping[str, str] = field(default_factory=dict)
+    """By the name in the file, the images of services, also of those that only builds need."""
     resolutions: Mapping[str, str] = field(default_factory=dict)
     """By the name in the cluster, the services that have their own value of --resolve-image."""
     inactive: Set[str] = frozenset()
@@ -66,12 +68,7 @@ def convert(project: Project, stack: str) -> Stack:
         _check_image(project, name)
     networks, external = _networks(project)
     needs = {name: _needs(project, name) for name in sorted(services)}
-    completing = {
-        other
-        for service in services.values()
-        for other, dependency in service.get("depends_on", {}).items()
-        if dependency.get("condition") == COMPLETED
-    }
+    completing = awaited_to_complete(services)
     found = Stack(
         name=stack,
         networks=networks,
@@ -85,10 +82,16 @@ def convert(project: Project, stack: str) -> Stack:
         needs=needs,
         completing=completing,
         builds={name: service["build"] for name, service in services.items() if "build" in service},
+        images={name: service.get("image", "") for name, service in services.items()},
         outside_values=project.variables.outside,
     )
     project.findings.check()
     return found
+
+
+def awaited_to_complete(services: Mapping[str, Any]) -> set[str]:
+    needs = (item for service in services.values() for item in service.get("depends_on", {}).items())
+    return {other for other, dependency in needs if dependency.get("condition") == COMPLETED}
 
 
 def _with_built_images(project: Project) -> Project:

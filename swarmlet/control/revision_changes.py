@@ -76,6 +76,7 @@ def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
     """Sets what `service scale` sets. A service's kind of mode never changes."""
     if mode.HasField("replicated") and other.replicated.HasField("replicas"):
         mode.replicated.replicas = other.replicated.replicas
+        mode.replicated.stopped_replicas = other.replicated.stopped_replicas
     elif mode.HasField("replicated_job") and other.replicated_job.HasField("total_completions"):
         mode.replicated_job.total_completions = other.replicated_job.total_completions
 

@@ -277,7 +277,7 @@ async def _deploy_stack(requested: ActionRequest) -> Warnings:
 async def _roll_back_stack(requested: ActionRequest) -> Warnings:
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
     cluster = partial(send_request, requested.node.control())
-    plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"))
+    plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"), 1, force=False)
     losses = [*map(describe_loss, await losses_of_plan(cluster, plan))]
     if requested.body.get("askFirst") is True and (losses or plan.warnings[1:]):
         raise _Unconfirmed(*losses, *plan.warnings)

@@ -28,6 +28,7 @@ _PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
     ("", "canary", NEVER),
     ("", "pre_start", NEVER),
     ("mode.replicated", "autoscale", NEVER),
+    ("mode.replicated", "stopped_replicas", NEVER),
     ("endpoint_spec", "routes", NEVER),
     ("mode.replicated_job", "schedule", NEVER),
     ("mode.global_job", "schedule", NEVER),

@@ -71,7 +71,7 @@ class Deployment:
         self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
         self._id = ""
-        self.can_be_undone = False
+        self.has_revised = False
         """Whether it has given an existing service a new revision."""
         self.refused: dict[str, str] = {}
         """By key, why services were not deployed: what they depend on has not come up."""
@@ -226,7 +226,7 @@ class Deployment:
                     if response.service.update_status.state == pb.UPDATE_STATE_PAUSED:
                         # Scaling alone does not try a failed pre_start again; deploying does.
                         response = await self._update(change, spec, response.service)
-                self.can_be_undone |= not is_same_revision(change.requested, service.spec)
+                self.has_revised |= not is_same_revision(change.requested, service.spec)
                 service, warnings = response.service, response.warnings
         del self.pending[change.key]
         for warning in warnings:
@@ -238,9 +238,7 @@ class Deployment:
         stack = self._plan.stack
         options: dict[str, Any] = {"moving_routes": self._moving, "losses_shown": True}
         if not self._plan.is_deployment:
-            return options | (
-                {"rollback": "revision", "revision": change.revision} if change.revision else {}
-            )
+            return options | {"rollback": "revision" if change.revision else "", "revision": change.revision}
         record = pb.Deployment(id=self._id, stack=stack.name, is_project=stack.is_project)
         record.removed.extend(service.spec.name for service in self._plan.removed[:_REMOVED_MAX])
         if not self._is_edit and change.key in stack.services:

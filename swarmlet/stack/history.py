@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
+from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
+from swarmlet.control.difference import Difference
 from swarmlet.control.revision_changes import HistoryEntry, history_of
 from swarmlet.stack.plan import Plan, make_plan
 from swarmlet.stack.references import versions_of
@@ -23,9 +26,19 @@ class ServiceHistory:
 
     @property
     def role(self) -> pb.Deployment:
-        """What the files said of the service when they last changed it."""
-        known = (each.revision.deployment for each in reversed(self.entries) if each.revision.deployment.key)
-        return next(known, pb.Deployment(key=self.service.id))
+        """What the files have said of the service. `up --no-deps` names no dependencies, so all count."""
+        known = [each.revision.deployment for each in self.entries if each.revision.deployment.key]
+        role = deepcopy(known[-1]) if known else pb.Deployment()
+        role.needs[:] = {need for each in known for need in each.needs}
+        return role
+
+    @property
+    def runs_once(self) -> bool:
+        mode = self.service.spec.mode
+        return self.role.must_complete or (is_job(mode) and not schedule_of(mode))
+
+
+Histories = Mapping[str, ServiceHistory]
 
 
 def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:
@@ -40,29 +53,20 @@ def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:
     return digest.hexdigest()[:16]
 
 
-async def read_histories(cluster: Cluster, stack: str) -> dict[str, ServiceHistory]:
+async def read_histories(cluster: Cluster, stack: str) -> Histories:
     """By name, the stack's services and those that share its secrets and configs. Raises SwarmletError."""
-    services = (await cluster("list_services")).services
+    services = (await cluster("list_services", status=True)).services
     own = {each.id: each for each in services if each.spec.labels.get(STACK_LABEL) == stack}
     if not own:
         raise NotFound(f"nothing found in stack: {stack}")
     used = {key for each in own.values() for key in versions_of(each.spec)}
-    return {
-        each.spec.name: ServiceHistory(
-            each, [*history_of(await cluster("list_revisions", reference=each.id))]
-        )
-        for each in services
-        if each.id in own or used.intersection(versions_of(each.spec))
-    }
+    found = [each for each in services if each.id in own or used.intersection(versions_of(each.spec))]
+    revisions = {each.id: await cluster("list_revisions", reference=each.id) for each in found}
+    return {each.spec.name: ServiceHistory(each, [*history_of(revisions[each.id])]) for each in found}
 
 
 async def plan_specs(
-    cluster: Cluster,
-    name: str,
-    histories: Mapping[str, ServiceHistory],
-    specs: Iterable[pb.ServiceSpec],
-    *,
-    dependents_first: bool = False,
+    cluster: Cluster, name: str, histories: Histories, specs: Iterable[pb.ServiceSpec], reverse: bool = False
 ) -> tuple[Plan, State]:
     """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError."""
     roles = {each: h.role for each, h in histories.items() if h.role.stack == name}
@@ -73,22 +77,24 @@ async def plan_specs(
         for direct in needs.values():
             direct |= further if between in direct else set()
     order = {(key, need) for key in by_key for need in needs.get(key, ()) if need in by_key.keys() - {key}}
-    order = {(need, key) for key, need in order} if dependents_first else order
-    stack = Stack(
-        name,
-        networks=(),
-        external_networks=(),
-        secrets=(),
-        configs=(),
-        services=by_key,
-        needs={key: sorted(need for each, need in order if each == key) for key in by_key},
+    order = {(need, key) for key, need in order} if reverse else order
+    stack = replace(
+        Stack(name, (), (), (), (), by_key, {key: sorted(n for k, n in order if k == key) for key in by_key}),
         completing={role.key for role in roles.values() if role.must_complete},
         inactive=histories.keys() - {spec.name for spec in by_key.values()},
         is_project=any(role.is_project for role in roles.values()),
     )
     state = replace(await read_state(cluster, stack), services={n: h.service for n, h in histories.items()})
     plan = make_plan(stack, state)
-    changes = [
-        replace(c, spec=by_key[c.key], kept_versions=versions_of(by_key[c.key])) for c in plan.services
-    ]
-    return replace(plan, services=changes, warnings=(), is_deployment=False), state
+    exact = [replace(c, spec=by_key[c.key], kept_versions=versions_of(by_key[c.key])) for c in plan.services]
+    return replace(plan, services=exact, warnings=(), is_deployment=False), state
+
+
+def is_by_hand(entry: HistoryEntry) -> bool:
+    """Whether something else than a deployment has changed settings that a rollback would undo."""
+    return matters(entry.changes) and not (entry.revision.is_rollback or entry.revision.deployment.id)
+
+
+def matters(changes: Iterable[Difference]) -> bool:
+    """Whether they are more than restarts and backup settings."""
+    return not all(each.path.startswith(("TaskTemplate.ForceUpdate", "Backup")) for each in changes)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from copy import deepcopy
+from collections.abc import Iterable
 from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.control.resources.revisions import with_present_backup
-from swarmlet.control.revision_changes import HistoryEntry, is_same_revision, readable_spec, scale_like
-from swarmlet.stack.history import ServiceHistory, plan_specs, read_histories
+from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
+from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
@@ -47,9 +45,7 @@ def rollback_target(
     ] if spec.backup != earlier.backup else []
 
 
-async def plan_rollback(
-    cluster: Cluster, stack: str, *, steps: int = 1, force: bool = False
-) -> tuple[Plan, State]:
+async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool) -> tuple[Plan, State]:
     """Plans to undo the last `steps` deployments; the plan's warnings say what stays. Raises SwarmletError.
 
     A rollback is no deployment, so running it again only completes it. `force` also undoes later changes.
@@ -71,9 +67,7 @@ async def plan_rollback(
         target = next((each.revision for each in entries if each.revision.number == number), None)
         if not number:
             notes.append(f'service {name} was added, and stays: "swarmlet service rm {name}" removes it')
-        elif histories[name].role.must_complete or (
-            is_job(service.spec.mode) and not schedule_of(service.spec.mode)
-        ):
+        elif histories[name].runs_once:
             notes.append(f"service {name} runs once, and is not run again: what it did to data stays")
         elif target is None or target.obstacle:
             why = "it is no longer in the history" if target is None else target.obstacle
@@ -84,18 +78,15 @@ async def plan_rollback(
             assert spec is not None
             refer_by_id(spec, {**networks, **versions_of(spec)})
             notes += kept
-            if _differ_in_restarts_alone(spec, service.spec):
-                specs.append(service.spec)
+            specs.append(spec if matters(changes_between(entries[-1].revision, target)) else service.spec)
+            if specs[-1] is not spec:
                 continue
-            specs.append(spec)
             numbers[name] = number
             if service.spec.pre_start.steps:
                 notes.append(f"what the pre_start steps of service {name} did to data stays")
-            later = [e.summary for e in entries if e.revision.number > number and _is_by_hand(e)]
+            later = [e.summary for e in entries if e.revision.number > number and is_by_hand(e)]
             if later and not force:
-                problems.append(
-                    f"service {name} was changed since ({'; '.join(later)}): --force undoes that too"
-                )
+                problems.append(f"{name} was changed since ({'; '.join(later)}): --force undoes that too")
     if problems:
         raise FailedPrecondition("\n".join([*problems, "Nothing was changed"]))
     when = f"the deployment of {undone[0][1].created_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
@@ -108,9 +99,7 @@ async def plan_rollback(
     return replace(plan, services=changes, warnings=[head, *notes]), state
 
 
-def _deployments(
-    stack: str, histories: Mapping[str, ServiceHistory]
-) -> list[list[tuple[str, pb.ServiceRevision]]]:
+def _deployments(stack: str, histories: Histories) -> list[list[tuple[str, pb.ServiceRevision]]]:
     """The revisions of each deployment, with the names of their services; the oldest first."""
     found: list[list[tuple[str, pb.ServiceRevision]]] = []
     edited: set[str] = set()
@@ -123,18 +112,6 @@ def _deployments(
                 found.append([])
                 edited.clear()
             found[-1].append((name, entry.revision))
-        elif _is_by_hand(entry):
+        elif is_by_hand(entry):
             edited.add(name)
     return found
-
-
-def _is_by_hand(entry: HistoryEntry) -> bool:
-    """Whether something else than a deployment has changed settings that a rollback would undo."""
-    is_kept = all(each.path.startswith(("TaskTemplate.ForceUpdate", "Backup")) for each in entry.changes)
-    return not (is_kept or entry.revision.is_rollback or entry.revision.deployment.id)
-
-
-def _differ_in_restarts_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    copy = deepcopy(one)
-    copy.task_template.force_update = other.task_template.force_update
-    return is_same_revision(copy, other)

@@ -120,3 +120,56 @@ def test_a_project_goes_live_is_changed_rolled_back_and_removed_with_its_data_ke
     compose("up", "--pull", "never", "db")
 
     assert inside("db", "busybox cat /var/lib/db/rows") == "row"
+
+
+DAILY = """
+name: daily
+x-quick: &quick {image: "base:1", stop_grace_period: 1s, command: busybox sleep 3600}
+services:
+  db: {<<: *quick, volumes: ["./data:/data"]}
+  migrate:
+    <<: *quick
+    command: busybox true
+    depends_on: [db]
+  web:
+    <<: *quick
+    volumes: ["./site:/site"]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+"""
+
+
+def test_a_projects_daily_work(lab, tmp_path):
+    (tmp_path / "compose.yaml").write_text(DAILY)
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/index").write_text("one")
+
+    def compose(*words):
+        return lab.swarmlet("compose", "--project-directory", str(tmp_path), *words, timeout=180)
+
+    def inside(service, script, command="exec"):
+        return compose(command, "--interactive=false", service, "sh", "-c", script).strip()
+
+    def data():
+        return inside("db", "busybox cat /data/rows"), inside("web", "busybox cat /site/upload /site/index")
+
+    compose("up", "--pull", "never")
+    inside("db", "echo row >/data/rows")
+    inside("web", "echo upload >/site/upload")
+
+    assert inside("db", "busybox cat /data/rows; busybox touch /data/x || echo no", "run") == "row\nno"
+
+    (tmp_path / "site/index").write_text("two")
+    compose("up", "--pull", "never")
+    assert data() == ("row", "upload\ntwo")
+    compose("rollback")
+    assert data() == ("row", "upload\none")
+
+    compose("stop")
+    inside("db", "echo more >>/data/rows", "run")
+    compose("start")
+    assert data() == ("row\nmore", "upload\none")
+
+    assert "Keeping volumes daily_dir-data, daily_dir-site" in compose("down")
+    compose("up", "--pull", "never")
+    compose("down", "--volumes", "--allow-data-loss")
+    lab.until(lambda: "daily_" not in lab.swarmlet("volume", "ls"), "no volume left")

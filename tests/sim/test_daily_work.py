@@ -8,7 +8,6 @@ import random
 
 import yaml
 
-from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from tests.sim.clock import run_virtually
 from tests.sim.clusterruns import exceptions_are_violations
@@ -147,13 +146,16 @@ async def test_a_failed_deployment_names_the_rollback_and_stays_one_when_it_is_t
     await shop.compose("rollback")
 
     assert (shop.images(), shop.started) == ("ok:1 ok:1 ok:1", ["db"])
+    await shop.compose("stop")
+    await shop.compose("start")
+    assert shop.started == ["db", "web", "web"]
 
 
 @story
 async def test_rollback_goes_no_further_than_an_automatic_one_unless_asked(shop):
     shop.services["web"]["deploy"]["update_config"] = {"failure_action": "rollback"}
     await shop.up(web="ok:2")
-    await shop.up(web="crash:3", status=1)
+    assert "compose rollback" not in await shop.up(web="crash:3", status=1)
 
     assert "--steps 2 goes further back" in await shop.compose("rollback")
     assert shop.images() == "ok:1 ok:2 ok:2"
@@ -213,3 +215,96 @@ async def test_rollback_gives_a_port_back_and_reaches_other_users_of_a_secret(sh
     assert [len(shop.spec(key).endpoint_spec.ports) for key in ("db", "web")] == [0, 1]
     tool = shop._view.services.by_name("tool").spec.task_template.container_spec
     assert tool.secrets[0].secret_id == before
+
+
+@story
+async def test_stop_and_start_keep_the_replicas_and_follow_the_dependencies(shop):
+    await shop.run("service", "scale", "shop_web=3")
+    node_id = shop.tasks("db")[0].node_id
+
+    await shop.compose("stop")
+    assert (shop.stopped, shop.images()) == (["web", "web", "web", "db"], "")
+    await shop.compose("stop")
+    await shop.compose("start")
+
+    assert shop.started == ["db", "web", "web", "web"]
+    assert shop.tasks("db")[0].node_id == node_id
+    assert (await shop.run("service", "history", "--format={{.Revision}}", "shop_web")).count("\n") == 1
+    await shop.compose("restart", "web")
+    assert shop.started == ["web"] * 3
+
+
+@story
+async def test_a_stopped_service_stays_so_in_a_rollback_and_can_be_started(shop):
+    await shop.up(web="ok:2")
+    await shop.compose("stop", "web")
+    await shop.compose("rollback")
+    assert not shop.tasks("web")
+
+    await shop.compose("start", "web")
+
+    assert shop.images() == "ok:1 ok:1 ok:1"
+
+
+@story
+async def test_stop_names_what_it_cannot_stop(shop):
+    shop.services["agent"] = {"deploy": {"mode": "global"}}
+    await shop.up(agent="ok:1")
+
+    assert "shop_agent has no fixed number of replicas" in await shop.compose("stop", status=1)
+    assert not shop.images()
+
+
+@story
+async def test_a_one_shot_service_runs_again_only_after_a_dependency_has_changed(shop):
+    shop.services["seed"] = {"depends_on": ["migrate"]}
+    await shop.up(seed="once:1")
+    await shop.up("--dry-run", "--exit-code")
+
+    await shop.up(db="ok:2", web="ok:2")
+    assert (shop.started[:2], sorted(shop.started[2:])) == (["db", "migrate"], ["seed", "web", "web"])
+
+    await shop.up("--no-deps", "db", db="ok:3")
+    await shop.up()
+    assert shop.started == ["migrate", "seed"]
+    await shop.up()
+    assert not shop.started
+
+
+@story
+async def test_up_takes_the_flags_of_compose(shop):
+    await shop.up("--force-recreate", "web")
+    assert shop.started == ["web", "web"]
+
+    await shop.up("--no-deps", "--remove-orphans", "--scale", "web=1", "web", db="ok:2", web="ok:2")
+    assert shop.images() == "ok:1 ok:2"
+    assert "--scale takes SERVICE=NUM" in await shop.up("--scale", "wbe=1", status=1)
+    assert "--allow-data-loss" in await shop.up("--scale", "db=2", status=1)
+
+
+@story
+async def test_up_says_what_changes_and_not_what_stays(shop):
+    assert "Mount of db" in shop.first
+    assert "can destroy" not in shop.first
+    shop.write(**{"web.conf": "two", "compose.override.yaml": "services: {web: {ports: ['8000:80']}}"})
+
+    output = await shop.up()
+
+    assert 'compose.override.yaml is deployed too. If it is for development, use "-f ' in output
+    assert "Ports of web, open on every node: *:8000->80/tcp" in output
+    assert "Mount of web: ./web.conf" in output
+    assert "db" not in output.replace(str(shop._directory), "").split("(id:")[0]
+
+
+@story
+async def test_a_service_that_waits_for_a_lost_volume_is_not_told_to_roll_back(shop):
+    await shop.run("node", "update", "--availability=pause", "m0")
+    shop.services["cache"] = {"volumes": ["other:/data"]}
+    await shop.up(cache="ok:1")
+    await shop.up(cache="ok:2")
+    await shop.run("node", "update", "--availability=drain", shop.tasks("cache")[0].node_id)
+    await asyncio.sleep(5)
+
+    output = await shop.up("cache", status=1)
+
+    assert "rollback" not in output

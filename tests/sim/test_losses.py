@@ -76,6 +76,18 @@ ACTS = {
     "compose up with a constraint": ("nnnnnR", up(constraint=ELSEWHERE), up(constraint="")),
     "compose up from a checkout without the folder": ("....R.", up(has_files=False)),
     "compose down, and up": ("...W.W", run("compose -f FILE -p shop down"), again),
+    "compose stop, and start": (
+        "...R.R",
+        run("compose -f FILE -p shop stop WAIT"),
+        run("compose -f FILE -p shop start WAIT"),
+    ),
+    "compose restart": ("...R..", run("compose -f FILE -p shop restart WAIT")),
+    "compose down --volumes": ("RRRWRW", run("compose -f FILE -p shop down --volumes"), again),
+    "stack rollback": (
+        "...R..",
+        given(lambda o: o.deploy(image="db:2") if o.by_stack else o.up(image="db:2")),
+        run("stack rollback WAIT shop"),
+    ),
     "stack deploy": ("..WWW.", deploy(image="db:2")),
     "stack deploy with start-first": (".WWWWW", deploy(image="db:2", order="start-first")),
     "stack deploy with another volume": ("WWWWWW", deploy(mount="other")),

@@ -20,6 +20,9 @@ _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "co
 
 _HABITS: Mapping[str, str] = {
     "build": "docker build and swarmlet image push IMAGE, or swarmlet compose up",
+    "compose cp": "swarmlet compose exec -T SERVICE cat FILE",
+    "compose kill": "swarmlet compose stop",
+    "compose pull": "nodes pull images themselves: swarmlet compose up --pull always",
     "container": "swarmlet service ps SERVICE",
     "cp": "swarmlet service exec TASK cat FILE",
     "deploy": "swarmlet stack deploy -c FILE STACK",
@@ -80,6 +83,17 @@ _FLAG_HABITS: Mapping[str, Sequence[str]] = {
 }
 """By the names of flags in Docker's other commands; the first one that the command has is suggested."""
 
+_COMPOSE_FLAGS: Mapping[str, str] = {
+    "-t --timeout": "set stop_grace_period in the file; --wait-timeout limits this command",
+    "-p -P --publish --service-ports -v --volume --name": 'set it in the file, and run "swarmlet compose up"',
+    "-d --detach": "a one-off task ends with this command; use a job, or exec --detach",
+    "--build": 'run "swarmlet compose up" first: this command uses what is deployed',
+    "--rmi": "nodes remove unused images themselves",
+    "--abort-on-container-exit --exit-code-from --attach": 'use "swarmlet compose run" or "logs --follow"',
+    "--no-recreate --no-start": "use --dry-run to see what changes, or --scale SERVICE=0",
+}
+"""For flags of Compose that a command below `compose` does not have."""
+
 _MISSING = (
     re.compile(r"\b(?:no such )?(service|node|stack|network|secret|config) (\S+) not found"),
     re.compile(r"\bno such (?:task or )?(service|node|stack|network|secret|config): (\S+)"),
@@ -122,6 +136,11 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
 def for_flag(ctx: click.Context, name: str) -> str:
     """A line about the flag that was meant by `name`, or nothing."""
     flags = _flags(ctx.command)
+    if ctx.parent is not None and ctx.parent.command.name == "compose":
+        if name in _flags(ctx.parent.command) and ctx.command.name != "run":
+            return f"{name} belongs before the command: swarmlet compose {name} ... {ctx.command.name}\n"
+        if hint := next((text for names, text in _COMPOSE_FLAGS.items() if name in names.split()), ""):
+            return f"Instead: {hint}\n"
     for meant in (f"{name}-add", *_FLAG_HABITS.get(name, ())):
         if meant in flags:
             return _did_you_mean(meant)

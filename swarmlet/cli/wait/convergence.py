@@ -508,7 +508,8 @@ class Convergence:
             return
         slow = [(s.name, s.trouble or state_of(s.task)) for s in status.slots.values() if not s.is_settled]
         reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
-        raise GaveUp(self.name, reasons, self._timeout, is_new=not status.service.HasField("previous_spec"))
+        can_go_back = self._is_changed and status.service.HasField("previous_spec")
+        raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)
 
     def _lacks_tasks(self, status: ConvergenceStatus) -> bool:
         """Whether the cluster has not created all tasks, for no known reason."""

@@ -126,7 +126,7 @@ class PendingService:
         if self.outlook is None or self.convergence.has_failed:
             # After a rollback, the tasks that are up are the old ones.
             return False
-        return self.is_over or self.outlook.all_up
+        return self.is_over or (self.outlook.all_up and not self.outlook.stopping)
 
 
 class ServiceWaiter:

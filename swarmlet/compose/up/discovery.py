@@ -44,6 +44,7 @@ class Origin:
     """Those of the environment and of the project's env files."""
     profiles: Sequence[str]
     findings: Diagnostics
+    has_implicit_override: bool = False
 
     def is_set(self, variable: str) -> bool:
         return _is_true(self.variables, variable)
@@ -62,7 +63,8 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
     _add_env_files(_paths(named, cwd) or _dotenv(first, variables), variables, findings, read_file)
     if not paths:
         separator = variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep
-        paths = _paths(_listed(variables.get("COMPOSE_FILE", ""), separator), cwd) or _default_files(first)
+        paths = _paths(_listed(variables.get("COMPOSE_FILE", ""), separator), cwd)
+    is_implicit, paths = not paths, paths or _default_files(first)
     directory = _directory(options, paths, cwd)
     if directory != first and not named:
         _add_env_files(_dotenv(directory, variables), variables, findings, read_file)
@@ -72,7 +74,7 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
     ]
     name = variables[_NAME_VARIABLE] = _name(options, sources, variables, directory)
     profiles = options.profiles or _listed(variables.get("COMPOSE_PROFILES", ""), ",")
-    return Origin(name, directory, sources, variables, profiles, findings)
+    return Origin(name, directory, sources, variables, profiles, findings, is_implicit and len(paths) > 1)
 
 
 def _is_true(variables: Mapping[str, str], name: str) -> bool:

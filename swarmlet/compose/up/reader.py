@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from swarmlet.compose.build_section import with_resolved_builds
 from swarmlet.compose.envfile import add_dotenv, raw_variables
 from swarmlet.compose.interpolation import Variables
 from swarmlet.compose.project import (
@@ -53,7 +54,8 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
     for name, service in project.section("services").items():
         reader.read_env_files(project, name, service)
     inactive = {name: service for name, service in every.items() if name not in active}
-    return Application(origin, project, inactive, reader.written)
+    resolved = with_resolved_builds({**content, "services": inactive}, origin.variables, origin.directory)
+    return Application(origin, project, resolved["services"], reader.written)
 
 
 @dataclass(frozen=True)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from swarmlet.compose.convert import COMPLETED, HEALTHY, Stack, convert
+from swarmlet.compose.build import service_contexts
+from swarmlet.compose.convert import COMPLETED, HEALTHY, Stack, awaited_to_complete, convert
 from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
@@ -45,12 +46,7 @@ def translate(application: Application, deployed: Deployed) -> Translation:
     ignored = check_support(project)
     declared = dict(project.section("volumes"))
     mounts = Mounts(application, _mounts(application, project, declared), deployed)
-    completing = {
-        other
-        for service in services.values()
-        for other, dependency in service.get("depends_on", {}).items()
-        if dependency.get("condition") == COMPLETED
-    }
+    completing = awaited_to_complete(services)
     rewritten = {}
     for key in services:
         service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
@@ -73,6 +69,7 @@ def translate(application: Application, deployed: Deployed) -> Translation:
     policies = {spec.name: services[key].get("pull_policy") for key, spec in stack.services.items()}
     stack = replace(
         stack,
+        completing=completing | awaited_to_complete(application.inactive),
         inactive={service_name(name, key) for key in application.inactive},
         resolutions={
             service: "never" if policy == "never" else "always"
@@ -81,6 +78,24 @@ def translate(application: Application, deployed: Deployed) -> Translation:
         },
     )
     return Translation(stack, mounts.lines, sorted({*ignored, *project.findings.ignored}))
+
+
+def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> Stack:
+    """Gives the stack the builds of these services, of the images that they name, and of their bases."""
+    active = application.project.section("services")
+    every = {**application.inactive, **active}
+    images = {key: each.get("image") or f"{stack.name}-{key}".lower() for key, each in every.items()}
+    pulled = {key for key, each in every.items() if each.get("pull_policy") == "always" and "image" in each}
+    builds = {key: each["build"] for key, each in every.items() if "build" in each and key not in pulled}
+    # The build of a profile, such as one for development, must not replace an image unasked.
+    makers = {images[key]: key for key in reversed(builds) if key in active or "profiles" not in every[key]}
+    needed, left = {}, [*keys]
+    for name in left:
+        key = name if name in builds else makers.get(images.get(name, ""), "")
+        if key and key not in needed:
+            needed[key] = builds[key]
+            left += service_contexts(builds[key]).values()
+    return replace(stack, builds=needed, images=images)
 
 
 def _routes_with_options(service: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -20,6 +20,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, U
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.ids import new_id
 from swarmlet.api.privileges import requested_privileges
+from swarmlet.api.storage import Storage, storages
 from swarmlet.api.taskstate import is_occupying, is_terminal, is_to_run
 from swarmlet.api.writers import rerun_refusal, rerun_warning
 from swarmlet.control.agents import AgentCaller, TransientError
@@ -144,6 +145,9 @@ class Runs:
             task.slot = replica.slot
             node_id = node_id or replica.node_id
         place(view, service, task, node_id)
+        data = storages(task.spec) if request.read_only_data else ()
+        for mount in container.mounts:
+            mount.read_only |= Storage.of(mount) in data
         return task
 
     async def _prepared(self, task_id: str) -> pb.Task:
@@ -221,7 +225,7 @@ def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Ta
     service = view.services.get(task.service_id)
     if service is None or request.spec.command or request.entrypoint or request.accepts_second_writer:
         return ""
-    is_beside = any(
+    is_beside = not request.read_only_data and any(
         t.node_id == task.node_id and is_occupying(t) for t in view.tasks.find("service", service.id)
     )
     return rerun_warning(service.spec) if is_beside else ""

@@ -266,6 +266,8 @@ def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -
     if spec.mode.WhichOneof("mode") is None:
         spec.mode.CopyFrom(current.spec.mode)
     fill_defaults(spec)
+    if spec.mode.replicated.replicas:
+        spec.mode.replicated.stopped_replicas = 0
     old_container, container = current.spec.task_template.container_spec, spec.task_template.container_spec
     # Reads hide the credentials, so a spec that was read and sent back comes without them.
     if old_container.pull_auth and not container.pull_auth:

@@ -378,3 +378,19 @@ async def test_requests_beyond_those_that_may_wait_for_the_worker_are_refused() 
 
 def image_of(pages: Pages, name: str) -> str:
     return specs(pages)[name].task_template.container_spec.image
+
+
+async def test_a_stack_is_rolled_back_after_showing_what_stays() -> None:
+    async with the_pages(in_stack(a_service("shop_web"))) as pages:
+        await pages.log_in(**OPERATOR)
+        pages.node.control = lambda *_: pages.desk.control.by(pb.Author(kind="token", name="ann"))
+        base = (await pages.get("/api/stack/shop"))[1]["file"]
+        edited = base.replace("image:1", "image:2").replace("services:\n", "services:\n  new: {image: a}\n")
+        assert (await pages.act("stack deploy", id="shop", base=base, file=edited))[0] == 200
+
+        _, asked = await pages.act("stack rollback", id="shop", askFirst=True)
+        assert "service shop_new was added, and stays" in "".join(asked["losses"])
+        assert specs(pages)["shop_web"].task_template.container_spec.image == "image:2"
+        assert (await pages.act("stack rollback", id="shop"))[0] == 200
+
+        assert specs(pages)["shop_web"].task_template.container_spec.image == "image:1"

@@ -9,21 +9,28 @@ import click
 from swarmlet.cli import pb
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
-from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, rollback_flags
+from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, change_flags, rollback_flags
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
+from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag
 from swarmlet.cli.framework.flags import filter_flag, format_flag, quiet_flag, task_flags
 from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import filters_of, stack_filter, warn
-from swarmlet.cli.wait.timeout import WaitTimeout, wait_timeout_flag
+from swarmlet.cli.wait.timeout import wait_timeout_flag
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
+_SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}
+_TASKS = "swarmlet.cli.commands.compose.tasks"
+_LAZY = {
+    "exec": Lazy(_TASKS, "exec_command", "Execute a command in a running task of a service"),
+    "ls": Lazy("swarmlet.cli.commands.stack.group", "ls", "List stacks"),
+    "run": Lazy(_TASKS, "run", "Run a command in a one-off task of a service, as it is deployed"),
+}
 
 
-@click.group("compose", cls=Group)
+@click.group("compose", cls=Group, lazy=_LAZY)
 @click.option("--env-file", "env_files", help="Read variables from this file in place of .env", **_PATHS)
 @click.option("-f", "--file", "files", help='Compose file, or "-" for stdin (default compose.yaml)', **_PATHS)
 @click.option("--profile", "profiles", multiple=True, metavar="strings", help="Enable a profile")
@@ -33,12 +40,14 @@ def compose(**_: Any) -> None:
     """Deploy the Compose project of a folder"""
 
 
-@compose.command("up", usage="[OPTIONS] [SERVICE...]")
+@compose.command("up", **_SERVICES)
 @allow_flag
 @BoolFlag.option("--build", hidden=True)
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
 @dry_run_flags
 @BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the project")
+@BoolFlag.option("--force-recreate", help="Replace the tasks even if nothing has changed")
+@BoolFlag.option("--no-deps", help="Leave out the services that the named ones depend on")
 @BoolFlag.option("--no-build", help="Push the local images as they are, without building them")
 @click.option(
     "--pull",
@@ -47,6 +56,7 @@ def compose(**_: Any) -> None:
 )
 @quiet_flag
 @BoolFlag.option("--remove-orphans", help="Remove services that the files no longer have")
+@click.option("--scale", multiple=True, metavar="SERVICE=NUM", help="Override the replicas of the files")
 @BoolFlag.option("--wait", hidden=True)
 @wait_timeout_flag
 @BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
@@ -63,7 +73,7 @@ def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     check_dry_run_flags(given)
     if given["build"] and given["no_build"]:
         raise CliError("--build and --no-build are incompatible")
-    deploy_project(options, project.read(args), given)
+    deploy_project(options, project.read(args), args, given)
 
 
 @compose.command("rollback", help=ROLLBACK_HELP)
@@ -76,23 +86,34 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
 
 
 @compose.command("down")
+@allow_flag
 @BoolFlag.option("--remove-orphans", hidden=True)
+@BoolFlag.option("-v", "--volumes", help="Also delete the project's volumes, after naming them and asking")
 @wait_timeout_flag
 @click.pass_obj
-def down(options: GlobalOptions, /, wait_timeout: WaitTimeout | None, **_: Any) -> None:
+def down(options: GlobalOptions, /, **given: Any) -> None:
     """Remove the project's stack, and keep its volumes"""
-    from swarmlet.api.volumes import describe_volumes, written_volumes
-    from swarmlet.cli.commands.stack.remove import remove_stacks
+    from swarmlet.cli.commands.compose.lifecycle import take_down
 
-    name = project.name()
-    client = options.connect()
-    services = client.find(pb.Service, stack_filter(name))
-    remove_stacks(client, [name], wait_timeout, detach=False)
-    if kept := {volume for service in services for volume in written_volumes(service.spec.task_template)}:
-        click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
+    take_down(options.connect(), given)
 
 
-@compose.command("config", usage="[OPTIONS] [SERVICE...]")
+for _verb, _help in {
+    "restart": "Replace the tasks of services, without reading the files",
+    "start": "Start stopped services, with the replicas that they had",
+    "stop": "Stop services, and keep their settings and data",
+}.items():
+
+    @compose.command(_verb, help=_help, **_SERVICES)
+    @change_flags
+    @click.pass_context
+    def _change_state(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
+        from swarmlet.cli.commands.compose.lifecycle import change_state
+
+        change_state(ctx.obj.connect(), str(ctx.command.name), args, given)
+
+
+@compose.command("config", **_SERVICES)
 @click.option(
     "--format",
     "form",
@@ -123,7 +144,7 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
     click.echo(json.dumps(escaped(content), indent=2) + "\n" if form == "json" else dump(content), nl=False)
 
 
-@compose.command("ps", usage="[OPTIONS] [SERVICE...]")
+@compose.command("ps", **_SERVICES)
 @BoolFlag.option("-a", "--all", "everything", help="Also show tasks that were replaced")
 @filter_flag
 @format_flag
@@ -148,7 +169,7 @@ def ps(
     write_tasks(client, tasks, **given)
 
 
-@compose.command("logs", usage="[OPTIONS] [SERVICE...]")
+@compose.command("logs", **_SERVICES)
 @log_flags
 @click.pass_obj
 def logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.errors import SwarmletError
 from swarmlet.cli import pb
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import stack_filter
@@ -43,8 +45,16 @@ def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service
 
     found = {service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))}
     if missing := [key for key in keys if service_name(stack, key) not in found]:
-        raise CliError(f"no such service in project {stack}: {', '.join(missing)}")
+        hint = f'. "swarmlet compose up --scale {missing[0]}=0 {missing[0]}" deploys one without starting it'
+        raise CliError(f"no such service in project {stack}: {', '.join(missing)}{hint}")
     return [found[service_name(stack, key)] for key in keys] or [*found.values()]
+
+
+def complete(ctx: click.Context, text: str) -> list[str]:
+    """Offers the names of the services in the files."""
+    with suppress(SwarmletError), ctx.scope(cleanup=False):
+        return [key for key in read(()).project.section("services") if key.startswith(text)]
+    return []
 
 
 def warnings_of(project: Project) -> Sequence[str]:

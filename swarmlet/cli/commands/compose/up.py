@@ -2,38 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.routes.spec import password_secrets
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.output.tasks import ingress_ports
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
+from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import conflict_warnings, find_deployed
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.translation import translate
+from swarmlet.compose.up.translation import translate, with_builds
+from swarmlet.stack.plan import Plan
+from swarmlet.stack.references import versions_of
 from swarmlet.stack.volume_groups import plan_claims
 
 _RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 """For each --pull, the value of --resolve-image."""
 
 
-def deploy_project(options: GlobalOptions, application: Application, given: Mapping[str, Any]) -> None:
+def deploy_project(
+    options: GlobalOptions, application: Application, keys: Sequence[str], given: Mapping[str, Any]
+) -> None:
     """Deploys the Compose project as a stack.
 
-    `given` are the command's flags. Raises SwarmletError and CliError.
+    `keys` are the services that the user has named, `given` the flags. Raises SwarmletError and CliError.
     """
-    origin = application.origin
+    origin, selected = application.origin, application.project.section("services")
+    names = [source.name for source in origin.sources]
+    click.echo(one_line(f"Reading {', '.join(names)}"), err=True)
+    if origin.has_implicit_override:
+        warn([f'WARNING: {names[1]} is deployed too. If it is for development, use "-f {names[0]}"'])
     try:
         application.project.findings.check()
-        if not application.project.section("services"):
+        if not selected:
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
+        for key, _, count in (text.partition("=") for text in given["scale"]):
+            if key not in selected or not count.isdecimal():
+                raise CliError(f"--scale takes SERVICE=NUM, with one of {', '.join(selected)}")
+            selected[key].pop("scale", None)
+            selected[key]["deploy"] = {**selected[key].get("deploy", {}), "replicas": int(count)}
         client = options.connect()
         services = client.find(pb.Service, stack_filter(origin.name))
         volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
@@ -43,17 +61,16 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
     finally:
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
+    stack = _without_dependencies(stack, keys) if keys and given["no_deps"] else stack
+    stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
     prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
     known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
     orphans = sorted({service.spec.name for service in services} - known)
     if orphans and not prune and not origin.is_set("COMPOSE_IGNORE_ORPHANS"):
-        warn(
-            [f"Found orphan services ({', '.join(orphans)}) for this project: --remove-orphans removes them"]
-        )
-    for line in translation.mounts:
-        click.echo(f"Mount of {one_line(line)}", err=bool(given["template"]))
+        listed = ", ".join(orphans)
+        warn([f"Found orphan services ({listed}) for this project: --remove-orphans removes them"])
     flags = {
         "prune": prune,
         "resolve_image": _RESOLUTIONS[given["pull"] or "missing"],
@@ -61,5 +78,61 @@ def deploy_project(options: GlobalOptions, application: Application, given: Mapp
     }
     claims = plan_claims(stack.services.values(), volumes, nodes)
     plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
-    carry_out(client, plan, state, {**given, **flags}, claims)
+    forced = (keys or selected) if given["force_recreate"] else ()
+    _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
+    for line in _news(plan, translation.mounts, is_complete=given["dry_run"]):
+        click.echo(one_line(line), err=bool(given["template"]))
+    carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn(map(one_line, conflict_warnings(list(stack.services.values()), client.find(pb.Node))))
+
+
+def _news(plan: Plan, mounts: Sequence[str], *, is_complete: bool) -> Iterator[str]:
+    """Yields the lines of the mounts that change, or else of all; and the ports that nodes open."""
+
+    def at(spec: pb.ServiceSpec, target: str) -> list[object]:
+        container = spec.task_template.container_spec
+        files = (each for each in container.configs if each.file.name == target)
+        return [*files, *(each for each in container.mounts if each.target == target)]
+
+    for change in plan.services:
+        before = pb.ServiceSpec() if is_complete or change.current is None else change.current.spec
+        old, spec = before.task_template.container_spec, change.requested
+        targets = {*(each.target for each in old.mounts), *(each.file.name for each in old.configs)}
+        same = [f" {target}: " for target in targets if at(before, target) == at(spec, target)]
+        own = (line for line in mounts if line.startswith(f"{change.key}: "))
+        yield from (f"Mount of {line}" for line in own if not any(text in line for text in same))
+        if ports := ingress_ports(spec.endpoint_spec.ports):
+            yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
+
+
+def _run_again(plan: Plan, tasks: Sequence[pb.Task], forced: Container[str]) -> None:
+    """Replaces the tasks of the forced services, and of one-shot services that are older than a dependency.
+
+    Their age counts, so that a deployment that has ended between the two is completed by the next.
+    """
+    by_age = sorted(tasks, key=lambda task: task.created_at.ToNanoseconds())
+    newest = {task.service_name: task for task in by_age if not task.one_off}
+    changes, started = {change.key: change for change in plan.services}, dict[str, float]()
+    for change in map(changes.__getitem__, plan.stack.services):
+        task = newest.get(change.spec.name, pb.Task())
+        started[change.key] = task.created_at.ToNanoseconds()
+        is_over = task.status.state == pb.TASK_STATE_COMPLETE
+        is_stale = is_over and any(started.get(need, 0) > started[change.key] for need in change.needs)
+        if (is_stale or change.key in forced) and not schedule_of(change.spec.mode):
+            change.spec.task_template.force_update += 1
+        if change.is_changed:
+            started[change.key] = math.inf
+
+
+def _without_dependencies(stack: Stack, keys: Sequence[str]) -> Stack:
+    services = {key: spec for key, spec in stack.services.items() if key in keys}
+    used = {name for spec in services.values() for _, name in versions_of(spec)}
+    used.update(*map(password_secrets, services.values()))
+    return replace(
+        stack,
+        services=services,
+        needs={key: [need for need in stack.needs[key] if need in keys] for key in services},
+        secrets=[spec for spec in stack.secrets if spec.name in used],
+        configs=[spec for spec in stack.configs if spec.name in used],
+        inactive={*stack.inactive, *(spec.name for key, spec in stack.services.items() if key not in keys)},
+    )

@@ -10,7 +10,7 @@ import sys
 import termios
 import threading
 import tty
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
@@ -24,6 +24,7 @@ from swarmlet.cli.commands.service.flags import parse_env, parse_words
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
+from swarmlet.cli.framework.flags import together
 from swarmlet.cli.losses import Warnings
 from swarmlet.cli.options import GlobalOptions
 
@@ -34,41 +35,36 @@ _DETACH_KEYS = b"\x10\x11"
 Request = pb.ExecRequest | pb.RunTaskRequest
 
 
-def _command_flags(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the flags that `exec` and `run` share."""
-    flags = (
-        click.option(
-            "-e", "--env", multiple=True, type=Flag("list", parse_env), help="Set environment variables"
-        ),
-        click.option(
-            "--env-file",
-            multiple=True,
-            metavar="list",
-            shell_complete=for_flag(files),
-            help="Read in a file of environment variables",
-        ),
-        BoolFlag.option("-i", "--interactive", help="Keep STDIN open"),
-        BoolFlag.option(
-            "--privileged", help="Give extended privileges to the command, if the cluster allows it"
-        ),
-        BoolFlag.option("-t", "--tty", help="Allocate a pseudo-TTY"),
-        click.option(
-            "-u",
-            "--user",
-            metavar="string",
-            default="",
-            help='Username or UID (format: "<name|uid>[:<group|gid>]")',
-        ),
-        click.option(
-            "-w", "--workdir", metavar="string", default="", help="Working directory inside the task"
-        ),
-    )
-    for flag in reversed(flags):
-        function = flag(function)
-    return function
+FLAGS = together(
+    click.option(
+        "-e", "--env", multiple=True, type=Flag("list", parse_env), help="Set environment variables"
+    ),
+    click.option(
+        "--env-file",
+        multiple=True,
+        metavar="list",
+        shell_complete=for_flag(files),
+        help="Read in a file of environment variables",
+    ),
+    BoolFlag.option("--privileged", help="Give extended privileges to the command, if the cluster allows it"),
+    click.option(
+        "-u",
+        "--user",
+        metavar="string",
+        default="",
+        help='Username or UID (format: "<name|uid>[:<group|gid>]")',
+    ),
+    click.option("-w", "--workdir", metavar="string", default="", help="Working directory inside the task"),
+)
+_FLAGS = together(
+    FLAGS,
+    BoolFlag.option("-i", "--interactive", help="Keep STDIN open"),
+    BoolFlag.option("-t", "--tty", help="Allocate a pseudo-TTY"),
+)
+ENTRYPOINT = click.option("--entrypoint", type=Flag("command", parse_words), help="Overwrite the entrypoint")
 
 
-def _spec_of(command: Sequence[str], given: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
+def exec_spec(command: Sequence[str], given: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
     from swarmlet.cli.commands.service.spec import environment
 
     if not detach and given["interactive"] and given["tty"] and not sys.stdin.isatty():
@@ -93,15 +89,15 @@ def _spec_of(command: Sequence[str], given: Mapping[str, Any], *, detach: bool =
     completes=names("services"),
 )
 @BoolFlag.option("-d", "--detach", help="Detached mode: run command in the background")
-@_command_flags
+@_FLAGS
 @click.pass_obj
 def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool, **given: Any) -> int:
     """Execute a command in a running task, on whatever node it is
 
     For a service, the first running task is used; name another as SERVICE.SLOT.
     """
-    request = pb.ExecRequest(reference=args[0], spec=_spec_of(args[1:], given, detach=detach))
-    return _Connection(options.connect(), request).run()
+    request = pb.ExecRequest(reference=args[0], spec=exec_spec(args[1:], given, detach=detach))
+    return Connection(options.connect(), request).run()
 
 
 @click.command(
@@ -111,7 +107,7 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
     interspersed=False,
     completes=names("services"),
 )
-@click.option("--entrypoint", type=Flag("command", parse_words), help="Overwrite the service's entrypoint")
+@ENTRYPOINT
 @click.option(
     "--node",
     metavar="string",
@@ -119,7 +115,7 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
     shell_complete=for_flag(names("nodes")),
     help="Run it on this node",
 )
-@_command_flags
+@_FLAGS
 @click.pass_obj
 def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
     """Run a command in a one-off task of a service
@@ -128,6 +124,16 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
     not its ports, names and health check. It runs where the data of the first replica is; name
     another as SERVICE.SLOT. It is removed when this command ends, whose exit status is the task's.
     """
+    request = run_request(args, given)
+    client, warnings = options.connect(), Warnings()
+    is_rerun = not request.spec.command and not request.entrypoint
+    if warnings.can_ask and is_rerun and (warning := _rerun_warning(client, request.reference)):
+        warnings.give([warning], asks=True)
+        request.accepts_second_writer = True
+    return Connection(client, request).run()
+
+
+def run_request(args: Sequence[str], given: Mapping[str, Any]) -> pb.RunTaskRequest:
     reference, *command = args
     if command[:1] == ["--"]:
         del command[0]
@@ -136,15 +142,10 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
             f"{command[0]} comes after the service: flags go before it, and a command that begins "
             "with a dash goes after --"
         )
-    request = pb.RunTaskRequest(reference=reference, spec=_spec_of(command, given), node=given["node"])
+    request = pb.RunTaskRequest(reference=reference, spec=exec_spec(command, given), node=given["node"])
     if given["entrypoint"] is not None:
         request.entrypoint.extend(given["entrypoint"] or [""])
-    client, warnings = options.connect(), Warnings()
-    is_rerun = not command and not request.entrypoint
-    if warnings.can_ask and is_rerun and (warning := _rerun_warning(client, reference)):
-        warnings.give([warning], asks=True)
-        request.accepts_second_writer = True
-    return _Connection(client, request).run()
+    return request
 
 
 def _rerun_warning(client: Client, reference: str) -> str:
@@ -170,10 +171,10 @@ def attach(options: GlobalOptions, args: tuple[str, ...], no_stdin: bool) -> int
     The task goes on when you leave: with Ctrl-C, or Ctrl-P Ctrl-Q where it has a terminal.
     """
     request = pb.ExecRequest(reference=args[0], spec=pb.ExecSpec(stdin=not no_stdin))
-    return _Connection(options.connect(), request, can_detach=True).run()
+    return Connection(options.connect(), request, can_detach=True).run()
 
 
-class _Connection:
+class Connection:
     """One command's streams: its output here, and this process's input there."""
 
     def __init__(self, client: Client, request: Request, *, can_detach: bool = False) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -50,20 +51,16 @@ def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[
 
 def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:
     check_dry_run_flags(given)
-    planning = plan_rollback(cluster_of(client), name, steps=given["steps"], force=given["force"])
-    carry_out(client, *result_of(planning), given)
+    plan, state = result_of(plan_rollback(cluster_of(client), name, given["steps"], force=given["force"]))
+    carry_out(client, plan, state, given)
 
 
 def carry_out(
-    client: Client,
-    plan: Plan,
-    state: State,
-    given: Mapping[str, Any],
-    claims: Mapping[str, pb.Node] | None = None,
+    client: Client, plan: Plan, state: State, given: Mapping[str, Any], claims: Iterable[Any] = ()
 ) -> None:
     """Shows what the plan loses, and carries it out. A command with --allow-data-loss refuses without it.
 
-    `given` are the command's flags; `claims` the nodes of new volumes, by their names. Raises SwarmletError,
+    `given` are the command's flags; `claims` the names of new volumes with their nodes. Raises SwarmletError,
     and CliError for services that do not run.
     """
     cluster, stack = cluster_of(client), plan.stack
@@ -74,7 +71,7 @@ def carry_out(
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return
     Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
-    for name, node in (claims or {}).items():
+    for name, node in claims:
         click.echo(f"Claiming volume {name} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
@@ -88,9 +85,11 @@ def carry_out(
             waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
         except (CliError, SwarmletError) as error:
             lines = [str(error)]
-            if deployment.can_be_undone and plan.is_deployment:
-                command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
-                lines.append(f"To undo this deployment in all services: `swarmlet {command}`")
+            command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
+            with suppress(CliError, SwarmletError):
+                undo = result_of(plan_rollback(cluster, stack.name, 1, force=True))[0].services
+                if plan.is_deployment and deployment.has_revised and any(each.revision for each in undo):
+                    lines.append(f"To undo this deployment in all services: `swarmlet {command}`")
             raise CliError("\n".join(lines)) from None
         except KeyboardInterrupt:
             if left := [change.spec.name for change in deployment.pending.values()]:

@@ -43,9 +43,10 @@ def test_data_folder_stays_a_volume_when_it_is_filled_here(shop):
     before = shop.versions()
     write(Path(), {"state/rows": "local"})
 
-    result = shop.run("compose", "up")
+    result = shop.run("compose", "up", "--dry-run")
 
     assert "pinned volume shop_dir-state, as it is. What the folder has here is NOT sent" in result.stdout
+    assert shop.run("compose", "up").exit_code == 0
     assert shop.versions() == before
 
 

@@ -1,0 +1,138 @@
+"""The commands of `compose` beside `up`, against the real Control."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.cli import build
+from swarmlet.cli.commands.compose import tasks
+from tests.builders import a_node
+from tests.unit.compose.up.projects import write
+
+SHOP = """
+name: shop
+services:
+  web: {image: web, volumes: ["shared:/shared", "outside:/outside"]}
+  db: {image: db, command: serve, volumes: ["./state:/state", "/srv/wal:/wal", "own:/own"]}
+volumes: {shared: , own: , outside: {external: true, name: shop_outside}}
+"""
+BUILDS = """
+name: shop
+services:
+  web: {build: ./app, image: app}
+  worker: {image: app}
+  base: {build: {args: {A: b}}, scale: 0}
+  tool: {build: {context: ./tool, additional_contexts: {common: "service:base"}}}
+  proxy: {image: proxy}
+  debug: {image: proxy, build: ./debug, profiles: [debug]}
+"""
+
+
+@pytest.fixture
+def objects():
+    node = a_node("one")
+    node.description.volumes.names.extend(
+        ["shop_dir-state", "shop_own", "shop_shared", "shop_outside", "shop_x"]
+    )
+    return [node]
+
+
+@pytest.fixture
+def shop(cluster):
+    write(Path(), {"compose.yaml": SHOP})
+    result = cluster.run("compose", "up")
+    assert result.exit_code == 0, result.output
+    return cluster
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    sent = []
+    monkeypatch.setattr(tasks.Connection, "run", lambda self, *_: sent.append(self._request) or 0)
+    return sent
+
+
+def test_run_gets_the_data_read_only_while_the_service_runs(shop, requests):
+    beside = shop.run("compose", "run", "--rm", "db", "serve", "--again")
+    shop.run("compose", "run", "--allow-data-loss", "db", "sh")
+    shop.run("compose", "stop", "db")
+    shop.run("compose", "run", "db")
+
+    assert [each.read_only_data for each in requests] == [True, False, False]
+    assert "Read-only, because shop_db writes there: volume shop_dir-state" in beside.stderr
+    assert requests[2].spec.command == ["serve"]
+
+
+def test_a_read_only_run_writes_to_no_volume_or_path(shop):
+    request = pb.RunTaskRequest(reference="shop_db", spec=pb.ExecSpec(command=["sh"]), read_only_data=True)
+
+    task = shop.desk.control.runs._task(shop.view, request, "task", "")
+
+    assert [mount.read_only for mount in task.spec.container_spec.mounts] == [True] * 3
+
+
+def test_exec_needs_a_running_replica(shop, requests):
+    assert shop.run("compose", "exec", "-T", "--index", "1", "web", "ls", "-l").exit_code == 0
+    assert "web.2 is not running" in shop.run("compose", "exec", "--index", "2", "web", "ls").stderr
+    assert [(each.spec.command, each.spec.stdin, each.spec.tty) for each in requests] == [
+        (["ls", "-l"], True, False)
+    ]
+
+
+def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
+    shop.run("service", "create", "-d", "--name=other", "--replicas=0", "--mount=src=shop_shared,dst=/a", "a")
+    (node,) = shop.view.nodes
+    shop.desk.agents.answers[node.id] = [pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True))]
+    before = shop.versions()
+
+    refused = shop.run("compose", "down", "-v")
+    assert (refused.exit_code, shop.versions()) == (1, before)
+    assert "the data in volume shop_dir-state on one would be deleted" in refused.stderr
+    result = shop.run("compose", "down", "-v", "--allow-data-loss")
+
+    assert result.exit_code == 0, result.output
+    assert [call.volume.name for _, call in shop.desk.agents.asked] == ["shop_dir-state", "shop_own"]
+    assert "Keeping volumes shop_outside, shop_shared" in result.stdout
+    assert "is not deployed" in shop.run("compose", "down", "-v").stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("run -d web sh", "a one-off task ends with this command"),
+        ("run -p 80:80 web", "set it in the file"),
+        ("stop -t 5", "stop_grace_period"),
+        ("up -f a.yml", "swarmlet compose -f ... up"),
+        ("kill", "swarmlet compose stop"),
+    ],
+)
+def test_what_has_no_meaning_here_gets_a_hint(cluster, line, hint):
+    assert hint in cluster.run("compose", *line.split()).stderr
+
+
+@pytest.mark.parametrize(
+    ("key", "built"), [("worker", ["web"]), ("tool", ["base", "tool"]), ("proxy", []), ("debug", ["debug"])]
+)
+def test_up_of_one_service_runs_the_builds_that_it_needs(cluster, monkeypatch, key, built):
+    write(Path(), {"compose.yaml": BUILDS})
+    seen = {}
+
+    def build_images(_client, stack, _given):
+        seen.update({each: build._with_images(each, stack) for each in build._build_order(stack.builds)})
+        return set()
+
+    monkeypatch.setattr("swarmlet.cli.commands.stack.deploy.build_images", build_images)
+
+    assert cluster.run("compose", "up", key).exit_code == 0
+    assert list(seen) == built
+    if key == "tool":
+        assert seen["base"]["context"] == str(Path.cwd())
+        assert seen["tool"]["additional_contexts"] == {"common": "docker-image://shop-base"}
+
+
+def test_completion_offers_the_services_of_the_files(cluster):
+    write(Path(), {"compose.yaml": SHOP})
+    line = {"_SWARMLET_COMPLETE": "bash_complete", "COMP_WORDS": "swarmlet compose exec w", "COMP_CWORD": "3"}
+
+    assert cluster.run(env=line).stdout == "plain,web\n"
