@@ -164,6 +164,10 @@ def test_a_projects_daily_work(lab, tmp_path):
     compose("rollback")
     assert data() == ("row", "upload\none")
 
+    compose("cp", str(tmp_path / "site"), "db:/data/copy")
+    compose("cp", "db:/data/copy/index", str(tmp_path / "back"))
+    assert (tmp_path / "back").read_text() == "two"
+
     compose("stop")
     inside("db", "echo more >>/data/rows", "run")
     compose("start")

@@ -138,7 +138,7 @@ class Daemon:
         self.agent = Agent(
             node_id=host.name,
             runtime=host.engine,
-            link=AgentLink(
+            link=_LinkWithoutLogs(
                 host.name,
                 _channel(self.ground, self.process),
                 self.ground.manager_names,
@@ -300,6 +300,12 @@ async def dialled(
 
 def _peer(node_id: str) -> Peer:
     return Peer(node_id, pb.NODE_ROLE_MANAGER, "simulated")
+
+
+class _LinkWithoutLogs(AgentLink):
+    """Logs need gRPC, so a command that asks for them runs into its timeout."""
+
+    async def publish_logs(self, batches: object) -> None: ...
 
 
 def _no_channel(address: str) -> grpc.aio.Channel:

@@ -307,4 +307,5 @@ async def test_a_service_that_waits_for_a_lost_volume_is_not_told_to_roll_back(s
 
     output = await shop.up("cache", status=1)
 
+    assert "`swarmlet volume release shop_other`" in output
     assert "rollback" not in output

@@ -20,9 +20,8 @@ _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "co
 
 _HABITS: Mapping[str, str] = {
     "build": "docker build and swarmlet image push IMAGE, or swarmlet compose up",
-    "compose cp": "swarmlet compose exec -T SERVICE cat FILE",
     "compose kill": "swarmlet compose stop",
-    "compose pull": "nodes pull images themselves: swarmlet compose up --pull always",
+    "compose push": "swarmlet compose build --push",
     "container": "swarmlet service ps SERVICE",
     "cp": "swarmlet service exec TASK cat FILE",
     "deploy": "swarmlet stack deploy -c FILE STACK",
@@ -88,6 +87,7 @@ _COMPOSE_FLAGS: Mapping[str, str] = {
     "-p -P --publish --service-ports -v --volume --name": 'set it in the file, and run "swarmlet compose up"',
     "-d --detach": "a one-off task ends with this command; use a job, or exec --detach",
     "--build": 'run "swarmlet compose up" first: this command uses what is deployed',
+    "--build-arg": "set build.args in the file",
     "--rmi": "nodes remove unused images themselves",
     "--abort-on-container-exit --exit-code-from --attach": 'use "swarmlet compose run" or "logs --follow"',
     "--no-recreate --no-start": "use --dry-run to see what changes, or --scale SERVICE=0",

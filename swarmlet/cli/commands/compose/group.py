@@ -24,6 +24,7 @@ _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complet
 _SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}
 _TASKS = "swarmlet.cli.commands.compose.tasks"
 _LAZY = {
+    "cp": Lazy(_TASKS, "cp", "Copy a file or folder from a service's first task, or into all its tasks"),
     "exec": Lazy(_TASKS, "exec_command", "Execute a command in a running task of a service"),
     "ls": Lazy("swarmlet.cli.commands.stack.group", "ls", "List stacks"),
     "run": Lazy(_TASKS, "run", "Run a command in a one-off task of a service, as it is deployed"),
@@ -111,6 +112,39 @@ for _verb, _help in {
         from swarmlet.cli.commands.compose.lifecycle import change_state
 
         change_state(ctx.obj.connect(), str(ctx.command.name), args, given)
+
+
+@compose.command("pull", **_SERVICES)
+@BoolFlag.option("-q", "--quiet", hidden=True)
+@click.pass_obj
+def pull(options: GlobalOptions, /, args: tuple[str, ...], **_: Any) -> None:
+    """Fail if a service's tag has a newer image, which "up --pull always" deploys"""
+    from swarmlet.cli.commands.compose.lifecycle import check_images
+
+    check_images(options.connect(), args)
+
+
+@compose.command("build", **_SERVICES)
+@BoolFlag.option("--no-cache", help="Do not use the cache")
+@BoolFlag.option("--pull", help="Look for newer versions of the base images")
+@BoolFlag.option("--push", help="Push the images to the nodes")
+@quiet_flag
+@click.pass_obj
+def build(
+    options: GlobalOptions, /, args: tuple[str, ...], push: bool, quiet: bool, **switches: bool
+) -> None:
+    """Build the images of services for the nodes' platforms, and change no service"""
+    from swarmlet.cli.build import build_images
+    from swarmlet.compose.convert import Stack
+    from swarmlet.compose.up.translation import with_builds
+
+    application = project.read(args)
+    application.project.findings.check()
+    keys = args or application.project.section("services")
+    stack = with_builds(Stack(application.origin.name, (), (), (), (), {}, {}), application, keys)
+    for section in stack.builds.values():
+        section |= {name: True for name, is_on in switches.items() if is_on}
+    build_images(options.connect(), stack, {"quiet": quiet, "dry_run": not push})
 
 
 @compose.command("config", **_SERVICES)

@@ -1,4 +1,4 @@
-"""`compose stop`, `start`, `restart` and `down`: work on the services as they are deployed."""
+"""`compose stop`, `start`, `restart`, `pull` and `down`: work on the services as they are deployed."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.commands.stack.remove import remove_stacks
 from swarmlet.cli.errors import CliError, fail_with, failures_of
+from swarmlet.cli.images import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.requests import stack_filter
 from swarmlet.cli.stack_client import cluster_of, result_of
@@ -52,6 +53,21 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
         specs.append(spec)
     carry_out(client, *result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop")), given)
     fail_with(left)
+
+
+def check_images(client: Client, keys: Sequence[str]) -> None:
+    """Raises CliError unless the services have the newest images of their tags."""
+    services = {each.spec.name: each for each in project.services(client, project.name(), keys)}
+    specs = [deepcopy(each.spec) for each in services.values()]
+    put_images(client, specs, services, {"resolve_image": "always", "with_registry_auth": False})
+    fail_with(
+        [
+            f'service {spec.name} has a newer image: "swarmlet compose up --pull always" deploys {image}'
+            for spec in specs
+            if (image := spec.task_template.container_spec.image)
+            != services[spec.name].spec.task_template.container_spec.image
+        ]
+    )
 
 
 def take_down(client: Client, given: Mapping[str, Any]) -> None:

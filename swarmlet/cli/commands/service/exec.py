@@ -12,7 +12,7 @@ import threading
 import tty
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, BinaryIO
+from typing import IO, Any
 
 import click
 
@@ -186,14 +186,14 @@ class Connection:
         self._is_detached = False
         self._resized, self._send_resized = os.pipe()
 
-    def run(self) -> int:
-        """The command's exit code. Raises CliError."""
+    def run(self, file: IO[bytes] | None = None) -> int:
+        """The command's exit code. `file` stands for its input and output. Raises CliError."""
         if self._request.spec.tty:
             self._request.spec.size.CopyFrom(_terminal_size())
 
         def send_request() -> Iterator[Request]:
             self._has_started = threading.Event()
-            return self._requests(self._has_started)
+            return self._requests(self._has_started, file)
 
         control = self._client.control
         method = control.Exec if isinstance(self._request, pb.ExecRequest) else control.RunTask
@@ -207,7 +207,7 @@ class Connection:
                 for output in outputs:
                     match output.WhichOneof("output"):
                         case "stdout":
-                            _write(sys.stdout.buffer, output.stdout)
+                            _write(file or sys.stdout.buffer, output.stdout)
                         case "stderr":
                             _write(sys.stderr.buffer, output.stderr)
                         case "exit_code":
@@ -218,7 +218,7 @@ class Connection:
                 raise
         raise CliError("the connection to the command was lost")
 
-    def _requests(self, has_started: threading.Event) -> Iterator[Request]:
+    def _requests(self, has_started: threading.Event, file: IO[bytes] | None) -> Iterator[Request]:
         """Runs in a thread of its own. Reads no input before the command has started."""
         yield self._request
         if self._request.spec.detach:
@@ -226,7 +226,7 @@ class Connection:
         has_started.wait()
         sources = [self._resized]
         if self._request.spec.stdin:
-            sources.append(sys.stdin.fileno())
+            sources.append((file or sys.stdin).fileno())
         while len(sources) > 1 or self._request.spec.tty:
             for source in select.select(sources, [], [])[0]:
                 data = os.read(source, _CHUNK_BYTES)
@@ -269,6 +269,6 @@ def _terminal_size() -> pb.TerminalSize:
     return pb.TerminalSize(rows=size.lines, columns=size.columns)
 
 
-def _write(out: BinaryIO, data: bytes) -> None:
+def _write(out: IO[bytes], data: bytes) -> None:
     out.write(data)
     out.flush()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Set
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import click
@@ -18,6 +20,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.images import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.output.screen import display_for
+from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
@@ -30,6 +33,7 @@ from swarmlet.stack.rollback import plan_rollback
 from swarmlet.stack.state import State, read_state
 
 RESOLUTIONS = ("always", "changed", "never")
+_LAST_LINES, _LOGS_SECONDS = 10, 5
 
 
 def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[Plan, State]:
@@ -84,7 +88,8 @@ def carry_out(
                 result_of(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
             waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
         except (CliError, SwarmletError) as error:
-            lines = [str(error)]
+            failed = [key for key, each in waiting.services.items() if each.error is not None]
+            lines = [str(error), *(line for key in failed for line in _advice(client, key, state))]
             command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
             with suppress(CliError, SwarmletError):
                 undo = result_of(plan_rollback(cluster, stack.name, 1, force=True))[0].services
@@ -96,6 +101,24 @@ def carry_out(
                 click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
+
+
+def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
+    """Yields what helps with a service that has not come up: a way out of a wait, and its last lines."""
+    version = next((s.spec_version.index for s in state.services.values() if s.id == service_id), 0)
+    with suppress(CliError):
+        tasks = client.find(pb.Task, pb.Filter(key="service", values=[service_id]))
+        for name in sorted({n for t in tasks for n in re.findall(r"has its volume ([\w.-]+)", t.status.err)}):
+            yield f"`swarmlet volume release {name}` gives that data up; a cache needs pin_volumes: false"
+        failed = [t for t in tasks if t.status.state == pb.TASK_STATE_FAILED and not t.one_off]
+        task = max(failed, key=lambda t: t.created_at.ToNanoseconds(), default=None)
+        if task is not None and task.spec_version.index >= version:
+            options = pb.LogOptions(stdout=True, stderr=True, tail=_LAST_LINES)
+            read = partial(client.control.ServiceLogs, timeout=_LOGS_SECONDS)
+            answers = client.stream(read, lambda: pb.ServiceLogsRequest(reference=task.id, options=options))
+            lines = [line.data[:500].decode(errors="replace") for each in answers for line in each.lines]
+            yield from [f"`swarmlet service logs {task.service_name}` ends with:"] * bool(lines)
+            yield from (f"  | {one_line(line.rstrip())}" for line in lines)
 
 
 class _Terminal:

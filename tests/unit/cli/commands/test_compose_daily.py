@@ -7,6 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.cli import build
 from swarmlet.cli.commands.compose import tasks
+from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_node
 from tests.unit.compose.up.projects import write
 
@@ -136,3 +137,28 @@ def test_completion_offers_the_services_of_the_files(cluster):
     line = {"_SWARMLET_COMPLETE": "bash_complete", "COMP_WORDS": "swarmlet compose exec w", "COMP_CWORD": "3"}
 
     assert cluster.run(env=line).stdout == "plain,web\n"
+
+
+def test_build_builds_the_named_service_and_pushes_nothing(cluster, monkeypatch):
+    write(Path(), {"compose.yaml": BUILDS})
+    calls = []
+    monkeypatch.setattr(build, "build_images", lambda _, stack, given: calls.append((stack.builds, given)))
+
+    assert cluster.run("compose", "build", "--no-cache", "tool").exit_code == 0
+
+    ((builds, given),) = calls
+    assert {key: each["no_cache"] for key, each in builds.items()} == {"tool": True, "base": True}
+    assert given["dry_run"]
+
+
+def test_pull_fails_if_a_tag_has_a_newer_image_and_changes_nothing(shop, monkeypatch):
+    before = shop.versions()
+    assert shop.run("compose", "pull").exit_code == 0
+    shop.runtime = "docker"
+    newer = lambda images: {image: PinnedImage(f"{image}@sha256:1") for image in images}  # noqa: E731
+    monkeypatch.setattr("swarmlet.cli.images.pin_all", newer)
+
+    result = shop.run("compose", "pull", "web")
+
+    assert (result.exit_code, shop.versions()) == (1, before)
+    assert '"swarmlet compose up --pull always" deploys web@sha256:1' in result.stderr

@@ -163,6 +163,9 @@ def test_a_service_is_not_deployed_when_its_dependency_fails(cluster: Cluster) -
         lines(
             "shop_db.1: failed and is not restarted: no such file",
             "service shop_web was not deployed, because it depends on shop_db",
+            "`swarmlet service logs shop_db` ends with:",
+            "  | first",
+            "  | second",
         )
     )
     assert cluster.view.services.by_name("shop_web") is None
@@ -212,6 +215,9 @@ def test_a_service_that_hangs_hides_none_of_the_others(cluster: Cluster) -> None
         "shop_a.1, shop_d.1: no suitable node",
         "Gave up waiting for services shop_a, shop_d after 2s without progress (--wait-timeout). "
         "The cluster keeps trying: see `swarmlet stack ps shop`",
+        "`swarmlet service logs shop_b` ends with:",
+        "  | first",
+        "  | second",
     )
     # What is well is no news, what is not is not forgotten.
     assert "\nshop_a.1, shop_d.1: no suitable node\n" in again
