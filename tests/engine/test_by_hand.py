@@ -46,13 +46,15 @@ class Node:
         self.worker = self._new_worker(runtime)
 
     def _new_worker(self, runtime: DockerRuntime) -> Worker:
-        return Worker(
+        worker = Worker(
             runtime=runtime,
             network=NoProxy(),
             journal=self.journal,
             reporter=Reporter(),
             now=lambda: datetime.now(UTC),
         )
+        worker.has_had_session.set()
+        return worker
 
     def task(self, **container: object) -> pb.Task:
         """A task of the one slot: a writer on the volume."""
