@@ -6,7 +6,6 @@ Nothing is committed. It works in small steps, on any manager.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
@@ -40,11 +39,12 @@ async def try_placement(
     # Stored objects never change, so this list stays consistent.
     objects: list[StoredObject] = [value for table in tables for value in table]
     trial = _Trial(request, now)
-    paused_at = time.monotonic()
+    clock = asyncio.get_running_loop().time
+    paused_at = clock()
     for _ in trial.run(objects):
-        if time.monotonic() - paused_at > PLANNING_SECONDS_MAX:
+        if clock() - paused_at > PLANNING_SECONDS_MAX:
             await asyncio.sleep(0)
-            paused_at = time.monotonic()
+            paused_at = clock()
     return trial.unplaced
 
 
