@@ -398,9 +398,14 @@ class DockerController(Controller):
                 return
             tty = self._task.spec.container_spec.tty
             records = self._runtime.engine.logs(container.id, options, tty=tty)
-            async with contextlib.aclosing(records):
-                async for record in records:
-                    yield record
+            try:
+                async with contextlib.aclosing(records):
+                    async for record in records:
+                        yield record
+            except EngineRefused as error:
+                # It is being removed just now.
+                if error.status not in (404, 409):
+                    raise
 
     async def execute(self, spec: pb.ExecSpec) -> Execution:
         container = await self._running()

@@ -465,17 +465,25 @@ async def logs_of(runtime: DockerRuntime, *, tty: bool = False, tail: int = -1) 
     return [record async for record in controller.logs(pb.LogOptions(tail=tail))]
 
 
-@pytest.mark.parametrize(
-    ("status", "words"),
-    [(501, "configured logging driver does not support reading"), (404, "No such container: c1")],
-)
-async def test_log_that_cannot_be_read_is_told_with_the_engines_words(
-    engine: MockEngine, runtime: DockerRuntime, status: int, words: str
-) -> None:
-    engine.answers["GET /containers/c1/logs"] = lambda request: request.refuse(status, words)
+async def test_log_that_cannot_be_read_is_told_with_the_engines_words(engine, runtime):
+    words = "configured logging driver does not support reading"
+    engine.answers["GET /containers/c1/logs"] = lambda request: request.refuse(501, words)
 
     with pytest.raises(TaskFailed, match=f"^{words}$"):
         await logs_of(runtime)
+
+
+@pytest.mark.parametrize(
+    ("status", "words"),
+    [
+        (409, "can not get logs from container which is dead or marked for removal"),
+        (404, "No such container"),
+    ],
+)
+async def test_container_that_is_being_removed_has_no_log(engine, runtime, status, words):
+    engine.answers["GET /containers/c1/logs"] = lambda request: request.refuse(status, words)
+
+    assert await logs_of(runtime) == []
 
 
 async def test_trouble_in_the_middle_of_a_log_is_told_after_what_was_read(
