@@ -1,6 +1,7 @@
 """What earlier releases stored opens, whole, with a real daemon of this version."""
 
 import json
+import re
 import subprocess
 from pathlib import Path
 from urllib.parse import urljoin
@@ -58,9 +59,9 @@ def assert_is_whole(node, release):
     node.until(lambda: len(node.tasks("web")) == 3, "running tasks")
 
     def running_here():
-        # Until the backup's node is Down, its tasks count as running too.
+        # The stored tasks count as running, since long ago, until their node has reported or is Down.
         rows = node.rows("service", "ps", "--no-trunc", "--filter", "node=self", "api")
-        running = (row for row in rows if row["CurrentState"].startswith("Running"))
+        running = (row for row in rows if re.match("Running .*second", row["CurrentState"]))
         return [row["ID"] for row in running if row["DesiredState"] == "Running"]
 
     task, *_ = node.until(running_here, "a task on this node")

@@ -115,7 +115,7 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
     shop.assert_serves_all_rows_on(home)
 
     output = lab.swarmlet("node", "update", "--availability", "drain", home, errors=True)
-    assert "the node has the pinned volume shop_data" in output
+    assert f"service shop_db stops, and waits for {home}, which has its data" in output
     waits("drained")
     lab.swarmlet("stack", "rm", "shop")
     lab.swarmlet("node", "update", "--availability", "active", home)
