@@ -82,7 +82,7 @@ ACTS = {
         run("compose -f FILE -p shop start WAIT"),
     ),
     "compose restart": ("...R..", run("compose -f FILE -p shop restart WAIT")),
-    "compose down --volumes": ("RRRWRW", run("compose -f FILE -p shop down --volumes"), again),
+    "compose down --volumes": ("RRRW.W", run("compose -f FILE -p shop down --volumes"), again),
     "stack rollback": (
         "...R..",
         given(lambda o: o.deploy(image="db:2") if o.by_stack else o.up(image="db:2")),

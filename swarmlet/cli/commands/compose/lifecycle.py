@@ -94,7 +94,10 @@ def take_down(client: Client, given: Mapping[str, Any]) -> None:
 
 
 def _own_volumes(client: Client, name: str, specs: Sequence[pb.ServiceSpec]) -> list[pb.Volume]:
-    """The copies of the project's local volumes, except external ones and those that others mount."""
+    """The copies of the project's local volumes, except external ones and those that others mount.
+
+    Nor those that stand for its folders, which Compose leaves alone.
+    """
     if not specs:
         raise CliError(
             f'project {name} is not deployed: "swarmlet volume rm" removes the volumes it has left'
@@ -102,6 +105,7 @@ def _own_volumes(client: Client, name: str, specs: Sequence[pb.ServiceSpec]) -> 
     names = {spec.name for spec in specs}
     mounts = [mount for spec in specs for mount in local_mounts(spec.task_template)]
     own = {mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name}
+    own -= {source for source in own if source.startswith(f"{name}_dir-")}
     others = (each.spec for each in client.find(pb.Service) if each.spec.name not in names)
     own -= {mount.source for spec in others for mount in local_mounts(spec.task_template)}
     volumes = client.find(pb.Volume)

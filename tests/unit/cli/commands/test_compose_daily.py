@@ -89,12 +89,12 @@ def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
 
     refused = shop.run("compose", "down", "-v")
     assert (refused.exit_code, shop.versions()) == (1, before)
-    assert "the data in volume shop_dir-state on one would be deleted" in refused.stderr
+    assert "the data in volume shop_own on one would be deleted" in refused.stderr
     result = shop.run("compose", "down", "-v", "--allow-data-loss")
 
     assert result.exit_code == 0, result.output
-    assert [call.volume.name for _, call in shop.desk.agents.asked] == ["shop_dir-state", "shop_own"]
-    assert "Keeping volumes shop_outside, shop_shared" in result.stdout
+    assert [call.volume.name for _, call in shop.desk.agents.asked] == ["shop_own"]
+    assert "Keeping volumes shop_dir-state, shop_outside, shop_shared" in result.stdout
     assert "is not deployed" in shop.run("compose", "down", "-v").stderr
 
 
