@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import grpc
@@ -95,8 +95,8 @@ class ManagerClient:
         """The address of the session's manager."""
         self._leader = ""
         """The leader's address, for calls beside the session, if the session's manager only relays it."""
-        self._channels: list[grpc.aio.Channel] = []
-        """For calls beside the session; new ones use the last, which was made at this time of the loop:"""
+        self._channels: dict[grpc.aio.Channel, int] = {}
+        """For calls beside the session, with how many use each. New ones use the last, made at this time:"""
         self._channel_made_at = 0.0
         self._closing = TaskSet()
 
@@ -117,36 +117,40 @@ class ManagerClient:
         await asyncio.gather(*self._closing.tasks)
 
     async def publish_logs(self, batches: AsyncIterator[pb.LogBatch]) -> None:
-        call = self._dispatcher().PublishLogs(wait_for_ready=True)
-        async with sending(call, batches):
-            await _until_ended(call)
+        with self._dispatcher() as dispatcher:
+            call = dispatcher.PublishLogs(wait_for_ready=True)
+            async with sending(call, batches):
+                await _until_ended(call)
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
         try:
-            await self._dispatcher().ReportNetworks(report, timeout=REPORT_SECONDS, wait_for_ready=True)
+            with self._dispatcher() as dispatcher:
+                await dispatcher.ReportNetworks(report, timeout=REPORT_SECONDS, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             raise translate(error) from error
 
     async def call_hook(self, call: pb.HookCall) -> None:
         try:
-            await self._dispatcher().CallHook(call, timeout=REPORT_SECONDS, wait_for_ready=True)
+            with self._dispatcher() as dispatcher:
+                await dispatcher.CallHook(call, timeout=REPORT_SECONDS, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             raise translate(error) from error
 
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
-        call = self._dispatcher().Answer(wait_for_ready=True)
-
         async def listen() -> None:
             async for message in call:
                 await take(message)
 
-        async with sending(call, responses), in_background(call, listen()):
-            await _until_ended(call)
+        with self._dispatcher() as dispatcher:
+            call = dispatcher.Answer(wait_for_ready=True)
+            async with sending(call, responses), in_background(call, listen()):
+                await _until_ended(call)
 
-    def _dispatcher(self) -> Any:
-        """Returns a dispatcher stub, whose calls can be awaited whatever its type says.
+    @contextmanager
+    def _dispatcher(self) -> Iterator[Any]:
+        """Yields a dispatcher stub, whose calls can be awaited whatever its type says.
 
         Calls beside the session must wait for a connection: the manager that asked for them is not told of a
         failure, and thousands of nodes may be asked, and connect, at once.
@@ -155,13 +159,18 @@ class ManagerClient:
             raise Unavailable("no session with a manager")
         now = asyncio.get_running_loop().time()
         if not self._channels or now - self._channel_made_at > CHANNEL_SECONDS_MAX:
-            # Half an hour after its last call, a channel disconnects and is idle.
-            for unused in [each for each in self._channels if _is_idle(each)]:
-                self._channels.remove(unused)
+            for unused in [each for each, calls in self._channels.items() if not calls]:
+                del self._channels[unused]
                 self._closing.begin(unused.close(None))
-            self._channels.append(self._channel(self._leader or self._present))
+            self._channels[self._channel(self._leader or self._present)] = 0
             self._channel_made_at = now
-        return dispatcher_pb2_grpc.DispatcherStub(self._channels[-1])
+        # The next session has other channels.
+        channels, channel = self._channels, next(reversed(self._channels))
+        channels[channel] += 1
+        try:
+            yield dispatcher_pb2_grpc.DispatcherStub(channel)
+        finally:
+            channels[channel] -= 1
 
     @asynccontextmanager
     async def session(self) -> AsyncGenerator[LinkSession, None]:
@@ -193,7 +202,7 @@ class ManagerClient:
                 session.abort()
             await cancel(standing_by)
             # The next session gets a new one: an old channel may be in its own back-off.
-            channels, self._channels = self._channels, []
+            channels, self._channels = self._channels, {}
             for channel in channels:
                 await channel.close(None)
 
@@ -302,10 +311,6 @@ class ManagerClient:
         # A leader of 0.1 expects the stream in a swarm of any size, and moves nobody to it.
         if not info.transport and self._session and self._session.transport == pb.SESSION_TRANSPORT_GRPC:
             raise StreamRequired("the leader expects sessions on the stream")
-
-
-def _is_idle(channel: grpc.aio.Channel) -> bool:
-    return channel.get_state() is grpc.ChannelConnectivity.IDLE
 
 
 class _Standby:

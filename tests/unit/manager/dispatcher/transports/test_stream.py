@@ -159,6 +159,8 @@ async def test_a_call_after_a_long_pause_is_made_with_the_certificate_that_the_n
             monkeypatch.setattr(manager_client, "CHANNEL_SECONDS_MAX", 0)
             await report()
             assert len(made) == 2
+            await link.close()
+            assert [each._channel.closed() for each in made] == [True, False]
     await server.stop(None)
 
 
