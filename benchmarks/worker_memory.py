@@ -27,7 +27,7 @@ async def measure(_options: argparse.Namespace, report: Report) -> None:
         service_id = await create(lab, spec)
         await board.until(lambda: len(board.running(service_id)) == TASKS)
         await asyncio.sleep(SETTLE_SECONDS)
-        for name, at_most in (("worker1", 95.0), ("manager1", None)):
+        for name, at_most in (("worker1", 110.0), ("manager1", None)):
             (daemon,) = map(psutil.Process, lab.daemon_pids(name))
             samples = []
             for _ in range(SAMPLES):

@@ -11,8 +11,6 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-import requests
-
 import swarmlet
 from swarmlet.lab import cluster, layout
 from tests.e2e.conftest import Commands, Daemons
@@ -36,10 +34,7 @@ SHARED = {
     *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
     *("swarmlet.store.authors", "swarmlet.store.history"),
 }
-UNUSED_WITH_CONTAINERS = {
-    *("pyroute2.ndb", "docker.models", "unittest.case", "charset_normalizer", "rich", "decimal"),
-    *("psutil", "prometheus_client", "lzma", "swarmlet.runtime.process.runtime"),
-}
+UNUSED_WITH_CONTAINERS = {"rich", "psutil", "prometheus_client", "swarmlet.runtime.process.runtime"}
 """Each would cost a worker from a third of a MiB to several."""
 
 
@@ -75,25 +70,16 @@ def test_a_daemon_with_containers_loads_only_what_it_uses(tmp_path: Path) -> Non
 
         def report(_status):
             import swarmlet.network.dataplane, swarmlet.runtime.docker.runtime
-            from aiohttp.connector import _SSL_CONTEXT_VERIFIED as context
-            modules = [name for name, module in sys.modules.items() if module]
-            print(json.dumps([modules, context.cert_store_stats()["x509"], os.environ["SSL_CERT_FILE"]]))
-            # The rest of these packages is still there for whoever asks.
-            from docker import DockerClient
-            from pyroute2 import IPVS
-            from unittest import TestCase
+            print(json.dumps([name for name, module in sys.modules.items() if module]))
 
         os._exit = report
         cli.main(sys.argv[1:])
     """
     options = ["--state-dir", "/dev/null/state", "--socket", str(tmp_path / "socket")]
-    environment = {**os.environ, "SSL_CERT_FILE": requests.certs.where()}
 
-    output = subprocess.check_output([sys.executable, "-c", program, "daemon", *options], env=environment)
+    output = subprocess.check_output([sys.executable, "-c", program, "daemon", *options])
 
-    modules, authorities, bundle = json.loads(output)
-    assert UNUSED_WITH_CONTAINERS.intersection(modules) == set()
-    assert (authorities, bundle) == (0, requests.certs.where())
+    assert UNUSED_WITH_CONTAINERS.intersection(json.loads(output)) == set()
 
 
 def test_a_worker_loads_the_code_of_managers_when_it_is_promoted(short_tmp: Path) -> None:

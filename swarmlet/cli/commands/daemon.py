@@ -165,13 +165,7 @@ def _parse_restart_grace(text: str) -> timedelta:
 )
 def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: Any) -> NoReturn:
     """Run a node: an agent, and a manager while the node has that role"""
-    from swarmlet.node.memory import import_aiohttp, skip_unused_imports
-
-    skip_unused_imports()
     _import_structlog()
-    # Other nodes may never need it.
-    if given["runtime"] != "process":
-        import_aiohttp()
     from swarmlet.api.defaults import ACME_DIRECTORIES
     from swarmlet.ca.root import CERT_EXPIRY_MIN
     from swarmlet.cli.daemon_commands import DaemonCommands

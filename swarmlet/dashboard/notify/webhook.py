@@ -92,7 +92,7 @@ async def post(url: str, body: dict[str, Any]) -> None:
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
     data = json.dumps(body, ensure_ascii=False).encode()
     try:
-        # aiohttp's own context lacks the system's authorities: see `node.memory`.
+        # Read anew, so that an authority that was added to the host counts without a restart.
         trust = await asyncio.to_thread(ssl.create_default_context)
         async with (
             aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
