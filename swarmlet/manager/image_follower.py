@@ -43,7 +43,7 @@ from swarmlet.store.following import (
 )
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 from swarmlet.util.task_set import TaskSet
 
 CheckTag = Callable[[str, Sequence[bytes], str], Awaitable[TagCheck]]
@@ -96,8 +96,7 @@ class ImageFollower:
         with self._store.watching(_is_relevant) as watcher:
             while True:
                 self._wake.set()
-                with suppress(WatchOverflow):
-                    await watcher.next()
+                await watcher.changed()
 
     async def _forget_unused(self) -> None:
         view = self._store.view

@@ -24,7 +24,7 @@ from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.pushed_images import ImageTransfers, candidates_for, holders_of
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 from swarmlet.util.task_set import TaskSet, first_of
 
 KEEP_NEWEST = timedelta(days=7)
@@ -72,9 +72,7 @@ class ImageReplicator:
                 for copy in waiting[: TASK_COPIES_MAX - len(self._for_tasks)]:
                     self._begin(self._for_tasks, copy, self._copy_for_tasks(*copy))
                 is_settled = await self._replicate() and not waiting and not self._jobs.tasks
-                with suppress(WatchOverflow, TimeoutError):
-                    async with asyncio.timeout(None if is_settled else CHECK_SECONDS):
-                        await watcher.next()
+                await watcher.changed(None if is_settled else CHECK_SECONDS)
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _replicate(self) -> bool:

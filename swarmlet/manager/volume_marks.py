@@ -21,7 +21,7 @@ from swarmlet.control.resources.volume_calls import complete_call
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import can_mark, nodes_of_pending
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 
 RETRY_SECONDS = 2.0
 
@@ -39,9 +39,7 @@ async def reconcile_marks(store: Store, agents: AgentCaller) -> None:
             with suppress(SwarmletError):
                 await store.batch(partial(_drop_settled, claim.id) for claim in settled)
             await asyncio.gather(*(_send(view, agents, node_id, call) for node_id, call in calls))
-            with suppress(WatchOverflow, TimeoutError):
-                async with asyncio.timeout(RETRY_SECONDS if calls or settled else None):
-                    await watcher.next()
+            await watcher.changed(RETRY_SECONDS if calls or settled else None)
 
 
 def _is_relevant(change: Change) -> bool:

@@ -28,7 +28,6 @@ from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.volumes import can_mark, users_of, write_claim
-from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.task_set import TaskSet, first_of
 
 PROGRESS_SECONDS = 0.5
@@ -50,8 +49,7 @@ async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetim
                 for key in attempts.keys() - running.keys():
                     with acting_as(controller("volume-move")):
                         running[key] = moves.begin(_Move(store, agents, attempts[key], now).run())
-                with suppress(WatchOverflow):
-                    await watcher.next()
+                await watcher.changed()
     finally:
         await moves.cancel()
 
@@ -140,8 +138,7 @@ class _Move:
                     for task in users
                     if is_desired_up(task) and (service := view.services.get(task.service_id)) is not None
                 )
-                with suppress(WatchOverflow):
-                    await watcher.next()
+                await watcher.changed()
 
     async def _read(self, inputs: asyncio.Queue[pb.ExecInput], checksum: asyncio.Future[str]) -> None:
         """Ends only by an error: the move is over when the target says so."""

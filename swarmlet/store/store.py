@@ -105,6 +105,12 @@ class Store:
         with self.listening(watcher):
             yield watcher
 
+    async def until(self, condition: Callable[[], object], wanted: ChangeFilter | None = None) -> None:
+        """Returns once the condition holds. It is checked again after each wanted change."""
+        with self.watching(wanted) as watcher:
+            while not condition():
+                await watcher.changed()
+
     def listen(self, listener: Listener) -> None:
         """Tells `listener` of every change, for as long as the store lives."""
         self._listeners[listener] = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -80,6 +81,12 @@ class Watcher:
             raise WatchOverflow
         changes, self._pending = self._pending, []
         return changes
+
+    async def changed(self, timeout_seconds: float | None = None) -> None:
+        """Waits for a change, or until the timeout. For readers that look at the view again in any case."""
+        with suppress(WatchOverflow, TimeoutError):
+            async with asyncio.timeout(timeout_seconds):
+                await self.next()
 
     def offer(self, changes: Iterable[Change]) -> None:
         """Queues what is wanted."""

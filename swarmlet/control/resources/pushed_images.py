@@ -36,7 +36,6 @@ from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.volume_calls import CHUNK_BYTES_MAX
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.quantities import format_size
 from swarmlet.util.task_set import cancel
 
@@ -295,15 +294,12 @@ class ImageTransfers:
             raise FailedPrecondition(f"node {self._store.view.hostname(node_id)}: {error}") from error
 
     async def _until_reported(self, name: str, node_ids: Collection[str]) -> None:
-        view = self._store.view
-        with (
-            self._store.watching(lambda c: isinstance(c.current, pb.Node)) as watcher,
-            suppress(TimeoutError),
-        ):
+        def is_reported() -> bool:
+            return {node.id for node in self._store.view.nodes.find("pushed_image", name)} >= set(node_ids)
+
+        with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
-                while not {node.id for node in view.nodes.find("pushed_image", name)} >= set(node_ids):
-                    with suppress(WatchOverflow):
-                        await watcher.next()
+                await self._store.until(is_reported, lambda change: isinstance(change.current, pb.Node))
 
     def _record(self, spec: pb.PushedImageSpec, tx: Transaction) -> None:
         image = pb.PushedImage(id=id_from("image", spec.name), spec=spec)

@@ -11,7 +11,7 @@ import asyncio
 import random
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from datetime import datetime
 from functools import partial
 
@@ -30,7 +30,7 @@ from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 from swarmlet.util.task_set import first_of
 
 RUNS_MAX = 256
@@ -171,9 +171,7 @@ class Runs:
                     raise FailedPrecondition(f"cannot start {task.name}: {status.err or status.message}")
                 if is_assigned and (node is None or node.status.state == pb.NODE_STATE_DOWN):
                     raise TransientError(f"cannot start {task.name}: {view.hostname(task.node_id)} is down")
-                with suppress(WatchOverflow, TimeoutError):
-                    async with asyncio.timeout_at(deadline if clock() < deadline else None):
-                        await watcher.next()
+                await watcher.changed(deadline - clock() if clock() < deadline else None)
 
     async def _connect(
         self, task: pb.Task, spec: pb.ExecSpec, inputs: AsyncIterator[pb.ExecInput]

@@ -54,7 +54,6 @@ from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
-from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.quantities import format_size
 from swarmlet.util.task_set import run_to_completion
 
@@ -247,7 +246,7 @@ class Restores:
 
         # If the client leaves now, the clean-up has to know whether the move has begun.
         await run_to_completion(self.store.update(begin))
-        await self._until(lambda: not _are_moving(view, plan))
+        await self.store.until(lambda: not _are_moving(view, plan))
         kept = []
         for key, old in before.items():
             move = (claim_of(view, key) or pb.VolumeClaim()).move
@@ -305,7 +304,7 @@ class Restores:
 
         try:
             async with asyncio.timeout(UNUSED_TIMEOUT_SECONDS):
-                await self._until(
+                await self.store.until(
                     lambda: (
                         not any(
                             is_writing(t) for name in names for t in view.tasks.find("local_volume", name)
@@ -314,12 +313,6 @@ class Restores:
                 )
         except TimeoutError:
             raise FailedPrecondition(f"a task still uses volume {names[0]}: try again later") from None
-
-    async def _until(self, is_so: Callable[[], bool]) -> None:
-        with self.store.watching() as watcher:
-            while not is_so():
-                with suppress(WatchOverflow):
-                    await watcher.next()
 
     async def _inspect(self, node_id: str, name: str) -> pb.VolumeFacts:
         return await inspect_volume(self.store.view, self.agents, node_id, name)

@@ -26,7 +26,6 @@ from swarmlet.dashboard.notify.tracker import Tracker
 from swarmlet.dashboard.problems import CRITICAL
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
-from swarmlet.store.watch import WatchOverflow
 from swarmlet.util.backoff import Backoff
 
 POLL_SECONDS: Final = 1.0
@@ -59,8 +58,7 @@ async def run_notifier(control: Control, now: Callable[[], datetime], outages: d
             async with asyncio.TaskGroup() as group:
                 work = group.create_task(_Notifier(control, url, now, outages).run()) if url else None
                 while present_url() == url:
-                    with suppress(WatchOverflow):
-                        await watcher.next()
+                    await watcher.changed()
                 if work is not None:
                     work.cancel()
 

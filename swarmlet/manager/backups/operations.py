@@ -25,7 +25,7 @@ from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_o
 from swarmlet.manager.backups.stopping import stop_service
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 
 StateSource = Callable[[str], Awaitable[bytes]]
 """Returns the file of `system backup`, encrypted with that passphrase."""
@@ -164,11 +164,11 @@ class Operations:
         return Outcome()
 
     async def _until_settled(self, service: pb.Service) -> None:
-        with self._store.watching(_is_task_or_claim) as watcher, suppress(TimeoutError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(TRANSITION_SECONDS_MAX):
-                while is_in_transition(self._view, service, self._now()):
-                    with suppress(WatchOverflow):
-                        await watcher.next()
+                await self._store.until(
+                    lambda: not is_in_transition(self._view, service, self._now()), _is_task_or_claim
+                )
 
     async def _back_up_volume(self, service: pb.Service, copy: VolumeCopy) -> int:
         check_readable(self._view, copy)

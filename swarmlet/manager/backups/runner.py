@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -35,7 +34,7 @@ from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
 
@@ -90,9 +89,7 @@ class BackupRunner:
                     if not timedelta(0) < wait <= RETRY_DELAY:
                         return job
                     wait_seconds = min(wait.total_seconds(), WAIT_SECONDS_MAX)
-                with suppress(WatchOverflow, TimeoutError):
-                    async with asyncio.timeout(wait_seconds):
-                        await watcher.next()
+                await watcher.changed(wait_seconds)
 
     async def _run_job(self, job: BackupJob) -> None:
         started_at, repository = self._now(), repository_of(self._store.view).repository
@@ -135,10 +132,12 @@ class BackupRunner:
 
     async def _until_removed(self, key: str) -> None:
         """Returns when the job, or at least the record of its run, is gone."""
-        with self._store.watching(_concerns_backups) as watcher:
-            while (job := job_of(self._store.view, key)) is not None and job.status.HasField("started_at"):
-                with suppress(WatchOverflow):
-                    await watcher.next()
+
+        def is_removed() -> bool:
+            job = job_of(self._store.view, key)
+            return job is None or not job.status.HasField("started_at")
+
+        await self._store.until(is_removed, _concerns_backups)
 
 
 def _place_in_queue(now: datetime, job: BackupJob) -> tuple[bool, datetime]:

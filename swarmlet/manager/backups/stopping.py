@@ -7,7 +7,6 @@ Each task is replaced by one on the same node, which the orchestrator keeps at R
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
@@ -19,7 +18,7 @@ from swarmlet.manager.orchestrator.tasks import takes_tasks
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import Change
 
 MARGIN = timedelta(seconds=30)
 """Between the backup's deadline and the service's start: restic has to end first."""
@@ -49,8 +48,7 @@ async def stop_service(
                 for task in active
                 if is_desired_up(task)
             )
-            with suppress(WatchOverflow):
-                await watcher.next()
+            await watcher.changed()
 
 
 def _active_tasks(view: Tables, service_id: str) -> list[pb.Task]:

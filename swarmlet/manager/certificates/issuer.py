@@ -47,7 +47,6 @@ from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.certificates import forget_attempt
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.watch import WatchOverflow
 
 ATTEMPTS_MAX = 32
 """At a time, for each source. Most of them only check a name."""
@@ -141,8 +140,7 @@ class _Issuer:
         with self._store.watching(lambda change: isinstance(change.current, kinds)) as watcher:
             while True:
                 self._wake.set()
-                with suppress(WatchOverflow):
-                    await watcher.next()
+                await watcher.changed()
 
     def _begin_attempts(self, group: asyncio.TaskGroup) -> float:
         """Begins those that are due, as far as there is room. Returns when the next one is."""
