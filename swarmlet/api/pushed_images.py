@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.api import pb
+from swarmlet.api.architectures import go_architecture
 from swarmlet.api.features import PUSHED_IMAGES_LEVEL
 
 PREFIX: Final = "swarmlet.invalid/"
@@ -21,15 +22,6 @@ IMAGES_MAX: Final = 2_000
 HASH_LENGTH: Final = 24
 _NAME: Final = re.compile(rf"{re.escape(PREFIX)}[a-z0-9._/-]{{1,128}}:[0-9a-f]{{{HASH_LENGTH}}}")
 PUSH_AGAIN: Final = 'push it again with "swarmlet compose up", "stack deploy --build" or "image push"'
-
-_ARCHITECTURES: Final = {
-    "x86_64": "amd64",
-    "aarch64": "arm64",
-    "armv6l": "arm",
-    "armv7l": "arm",
-    "i686": "386",
-}
-"""Engines report the kernel's names; images have Go's."""
 
 
 def is_pushed(image: str) -> bool:
@@ -54,7 +46,7 @@ def pushed_images_of(spec: pb.ServiceSpec) -> list[str]:
 def platform_of(node: pb.Node) -> str:
     """Returns the node's platform, such as "linux/amd64"."""
     platform = node.description.platform
-    return f"{platform.os}/{_ARCHITECTURES.get(platform.architecture, platform.architecture)}"
+    return f"{platform.os}/{go_architecture(platform.architecture)}"
 
 
 def stores_images(node: pb.Node) -> bool:

@@ -6,6 +6,7 @@ With `single_writer` that is refused. Without the setting it gets a warning; set
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.modes import is_global
 from swarmlet.api.volumes import describe_volumes, written_volumes
 
 _RISK = "which can destroy a database"
@@ -26,7 +27,7 @@ def shared_by_tasks(spec: pb.ServiceSpec) -> list[str]:
 
 def single_writer_refusal(spec: pb.ServiceSpec) -> str:
     """Why a single writer cannot have this spec; empty if it can. The spec's own setting does not count."""
-    if spec.mode.WhichOneof("mode") in ("global", "global_job"):
+    if is_global(spec.mode):
         names, cause = written_volumes(spec.task_template), "a task on every node"
         remedy = "use one replica"
     else:

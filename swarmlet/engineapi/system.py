@@ -8,6 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from swarmlet.api import pb
+from swarmlet.api.architectures import go_architecture
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import SwarmletError
@@ -18,9 +19,6 @@ from swarmlet.engineapi.responses import for_docker, json_response
 from swarmlet.engineapi.versions import OLDEST, version_of
 from swarmlet.runtime.docker.api.connection import written
 from swarmlet.runtime.process.usage import machine_memory_bytes
-
-_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""As Go names them."""
 
 
 async def ping(request: web.Request) -> web.Response:
@@ -45,7 +43,7 @@ async def version(request: web.Request) -> web.Response:
         "ApiVersion": written(await newest(request)),
         "MinAPIVersion": written(OLDEST),
         "Os": "linux",
-        "Arch": _ARCHITECTURES.get(system.machine, system.machine),
+        "Arch": go_architecture(system.machine),
         "KernelVersion": system.release,
     }
     own = {"Name": "Swarmlet", "Version": found, "Details": details}

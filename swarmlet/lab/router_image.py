@@ -11,6 +11,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from swarmlet.api.architectures import go_architecture
 from swarmlet.api.routes.router import DEFAULT_IMAGE
 from swarmlet.lab import containers, engines
 from swarmlet.lab.cluster import Lab
@@ -18,7 +19,6 @@ from swarmlet.runtime.engine_address import engine_url
 
 IMAGE = "swarmlet.invalid/traefik:3"
 """Names a registry that cannot exist: without a registry in the name, engines would ask Docker Hub."""
-_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def is_available() -> bool:
@@ -56,7 +56,7 @@ def write(program: Path, file: Path, name: str = IMAGE, user: str = "") -> None:
         layer.seek(0)
         archive.addfile(archive.gettarinfo(arcname="layer.tar", fileobj=layer), layer)
         config = {
-            "architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()),
+            "architecture": go_architecture(platform.machine()),
             "os": "linux",
             "config": {"Entrypoint": ["/traefik"], "User": user},
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.modes import is_global
 from swarmlet.api.project_files import is_folder
 from swarmlet.api.volumes import describe_volumes, local_mounts
 
@@ -54,8 +55,7 @@ def plan_claims(
 def _pinned_names(spec: pb.ServiceSpec) -> set[str]:
     """The volumes that all tasks of the service use on one node."""
     placement = spec.task_template.placement
-    is_global = spec.mode.WhichOneof("mode") in ("global", "global_job")
-    if not placement.pin_volumes or placement.max_replicas == 1 or is_global:
+    if not placement.pin_volumes or placement.max_replicas == 1 or is_global(spec.mode):
         return set()
     return {m.source for m in local_mounts(spec.task_template) if "{{" not in m.source and not is_folder(m)}
 

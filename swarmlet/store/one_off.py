@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_matches
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import place_of
 from swarmlet.api.volumes import volume_names
 from swarmlet.store.tables import Tables, data_of
@@ -22,7 +23,6 @@ def one_off_task(
     view: Tables, service: pb.Service, kind: pb.OneOff.ValueType, task_id: str, now: datetime
 ) -> pb.Task:
     """A NEW task of the service's present spec, with the volumes of its first replica."""
-    is_global = service.spec.mode.WhichOneof("mode") in ("global", "global_job")
     task = pb.Task(
         id=task_id,
         one_off=kind,
@@ -31,7 +31,7 @@ def one_off_task(
         service_labels=service.spec.labels,
         spec=service.spec.task_template,
         spec_version=service.spec_version,
-        slot=0 if is_global else 1,
+        slot=0 if is_global(service.spec.mode) else 1,
         desired_state=pb.TASK_STATE_COMPLETE,
     )
     task.name = f"{service.spec.name}.{place_of(task)}"

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.modes import is_global
 from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
@@ -115,7 +116,7 @@ class ConvergenceStatus:
 
     @property
     def is_global(self) -> bool:
-        return self.service.spec.mode.WhichOneof("mode") in ("global", "global_job")
+        return is_global(self.service.spec.mode)
 
     @property
     def up(self) -> int:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.architectures import kernel_architectures
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.host_access import parse_device, set_security_options
 from swarmlet.api.project_files import PART_BYTES, is_folder
@@ -24,7 +25,6 @@ from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"
 _CPU_PERIOD = 100_000
-_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
 """As engines report them."""
 _TMPFS_DEFAULTS = ("rw", "noexec", "nosuid", "nodev")
 
@@ -123,7 +123,7 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     architecture = "".join(service.get("platform", "").split("/")[1:2])
     # Nodes with 32 bits report one of several names.
     if architecture not in ("", "arm", "386"):
-        constraint = f"node.platform.arch=={_ARCHITECTURES.get(architecture, architecture)}"
+        constraint = f"node.platform.arch=={kernel_architectures(architecture)[0]}"
         deploy.setdefault("placement", {}).setdefault("constraints", []).append(constraint)
     if service.get("pull_policy") == "always" and "image" in service:
         service.pop("build", None)

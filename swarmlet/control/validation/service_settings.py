@@ -11,6 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.constraints import node_fact
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.modes import is_global
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
@@ -70,7 +71,7 @@ def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
     if "{{" in hostname:
         if len(hostname) > TEMPLATES_CHECKED_MAX:
             return
-        slot = int(spec.mode.WhichOneof("mode") not in ("global", "global_job"))
+        slot = int(not is_global(spec.mode))
         task = pb.Task(
             id=_ID, service_id=_ID, node_id=_ID, service_name=spec.name, service_labels=spec.labels, slot=slot
         )

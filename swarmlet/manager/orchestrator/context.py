@@ -9,6 +9,7 @@ from functools import cached_property
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.modes import is_global
 from swarmlet.api.revision import Revision, is_held_back
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import restart
@@ -16,7 +17,6 @@ from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
     is_over,
-    mode_of,
     node_fit_for,
     node_fit_of,
     time_of,
@@ -41,7 +41,7 @@ class PlanContext:
         self.service = service
         self.now = now
         self.revision = Revision(service, view.nodes.get)
-        self.is_global = mode_of(service) in ("global", "global_job")
+        self.is_global = is_global(service.spec.mode)
         self.is_updating = service.update_status.state in UPDATING
         self.is_paused = service.update_status.state in PAUSED
         self.is_held_back = is_held_back(service)

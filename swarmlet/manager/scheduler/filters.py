@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from swarmlet.api import networks, pb
+from swarmlet.api.architectures import go_architecture
 from swarmlet.api.constraints import Constraint, parse_constraints
 from swarmlet.api.departure import describe_departure
 from swarmlet.api.enum_names import word_of
@@ -36,7 +37,6 @@ _STANDINGS = {
     pb.NODE_AVAILABILITY_DRAIN: "drained",
     pb.NODE_AVAILABILITY_PAUSE: "paused",
 }
-_ARCHITECTURE_SYNONYMS = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 NOT_YET, NO_NETWORK, NO_NODES, VOLUME = "not_yet", "network", "no_nodes", "volume"
@@ -174,7 +174,7 @@ def _platform(task: pb.Task) -> Check | None:
     """Checks that the image exists for the node's operating system and processor."""
 
     def normal(platform: pb.Platform) -> tuple[str, str]:
-        return platform.os, _ARCHITECTURE_SYNONYMS.get(platform.architecture, platform.architecture)
+        return platform.os, go_architecture(platform.architecture)
 
     platforms = [normal(platform) for platform in task.spec.placement.platforms]
 

@@ -13,6 +13,7 @@ from itertools import count
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX
 from swarmlet.manager.scheduler.filters import Pipeline
@@ -182,8 +183,7 @@ class _Trial:
         reasons = Counter(t.status.err for t in tasks if t.status.state == pb.TASK_STATE_PENDING)
         found = self.unplaced[service.spec.name]
         found += (pb.UnplacedTasks(tasks=n, reason=reason) for reason, n in reasons.most_common() if reason)
-        is_global = service.spec.mode.WhichOneof("mode") in ("global", "global_job")
-        if is_global and not slots_of(service.spec, self._view.nodes) and not tasks:
+        if is_global(service.spec.mode) and not slots_of(service.spec, self._view.nodes) and not tasks:
             pipeline = Pipeline(self._task(service, (0, "")))
             for node in self._view.nodes:
                 pipeline.passes(NodeInfo(node, ()))

@@ -1,0 +1,16 @@
+"""The names of processor architectures. Engines report the kernel's names; images have Go's."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_GO_NAMES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv6l": "arm", "armv7l": "arm", "i686": "386"}
+
+
+def go_architecture(name: str) -> str:
+    return _GO_NAMES.get(name, name)
+
+
+def kernel_architectures(go_name: str) -> list[str]:
+    """The names by which nodes may report it."""
+    return [name for name, each in _GO_NAMES.items() if each == go_name] or [go_name]

@@ -1,0 +1,10 @@
+"""The kinds of a service's mode."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+
+def is_global(mode: pb.ServiceMode) -> bool:
+    """Whether the service or job has a task for each node, rather than slots."""
+    return mode.WhichOneof("mode") in ("global", "global_job")
