@@ -89,3 +89,4 @@ nav:
       - explanation/security.md
       - architecture.md
   - Contributing: contributing.md
+  - changelog.md

@@ -28,6 +28,7 @@ PAGES = sorted(
         *ROOT.glob("docs/**/*.md"),
         ROOT / "README.md",
         ROOT / "CONTRIBUTING.md",
+        ROOT / "CHANGELOG.md",
         ROOT / "SECURITY.md",
         ROOT / "ansible" / "README.md",
         ROOT / "vagrant" / "README.md",

@@ -20,6 +20,7 @@ ELSEWHERE = {
     "index.md": "README.md",
     "how-to/ansible.md": "ansible/README.md",
     "contributing.md": "CONTRIBUTING.md",
+    "changelog.md": "CHANGELOG.md",
     "explanation/security.md": "SECURITY.md",
     "tutorial/vagrant.md": "vagrant/README.md",
 }
