@@ -50,6 +50,7 @@ from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay, require_claims
 from swarmlet.control.validation import backups
+from swarmlet.control.validation.holds import check_holds
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.route_options import check_passwords, option_warnings
@@ -278,6 +279,7 @@ def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -
         raise FailedPrecondition("service mode change is not allowed")
     validate_service_spec(spec)
     check_settings(spec, current.spec)
+    check_holds(current.spec, spec)
     _check_autoscaled(spec.name, current.spec.mode.replicated, spec.mode.replicated)
     resolve_networks(view, spec)
     return spec
