@@ -104,7 +104,7 @@ def site(client, writer):
         yield site
 
 
-def start_docker_swarm(client, names):
+def start_docker_swarm(client, names, role="manager"):
     client.boot(*names)
     for name in names:
         client.sh(name, "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf")
@@ -112,7 +112,7 @@ def start_docker_swarm(client, names):
         client.sh(name, f"docker import - {IMAGE}", (client.directory / "shop.tar").read_bytes())
     first = client.machines.address(names[0])
     client.sh(names[0], f"docker swarm init --advertise-addr {first} --dispatcher-heartbeat 20s")
-    token = client.sh(names[0], "docker swarm join-token -q manager")
+    token = client.sh(names[0], f"docker swarm join-token -q {role}")
     for name in names[1:]:
         client.sh(name, f"docker swarm join --token {token} {first}")
 
@@ -213,6 +213,8 @@ def test_the_database_moves_with_its_host(client, writer, site):
 def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer, site):
     command = f"node add {MOVE} {host(client, 'host3')}"
     site.wait_until_served("host2")
+    assert "shop_files would get an empty volume at /unnamed" in client.swarmlet(command, status=1)
+    command += " --allow-data-loss"
 
     with site.load("host1", "host2") as load:
         interrupt(client, command, "draining", "left Docker's swarm")
@@ -236,13 +238,14 @@ def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer, si
 
 def test_deploying_the_same_file_changes_nothing(client, writer, site):
     client.swarmlet(f"service update --route-rm {SHOP} shop_web")
-    inspect = "service inspect shop_db shop_web shop_files"
+    inspect = "service inspect shop_db shop_web"
+    tasks = client.swarmlet("service ps -q shop_files")
     before = [each["Version"] for each in json.loads(client.swarmlet(inspect))]
 
     output = client.swarmlet("stack deploy --resolve-image changed -c shop.yml shop")
 
     assert [each["Version"] for each in json.loads(client.swarmlet(inspect))] == before
-    assert "keeps its settings" not in output
+    assert client.swarmlet("service ps -q shop_files") == tasks and "keeps its settings" not in output
 
 
 def test_a_docker_swarm_of_one_host_moves_in_one_command(client):
@@ -251,7 +254,7 @@ def test_a_docker_swarm_of_one_host_moves_in_one_command(client):
     start_docker_swarm(client, [SINGLE])
     client.sh(SINGLE, f"docker node update --label-add disk=ssd --label-add role=files {SINGLE}")
     deploy(client, SINGLE)
-    command = f"swarm init {MOVE} {host(client, SINGLE)}"
+    command = f"swarm init {MOVE} --allow-data-loss {host(client, SINGLE)}"
 
     with postgres.Writer([client.machines.address(SINGLE)]) as writer:
         wait_for_rows(writer)

@@ -7,20 +7,25 @@ Down, with its labels. Each step can be repeated.
 from __future__ import annotations
 
 import json
-import re
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from urllib.parse import quote
 
+from swarmlet.api import pb
+from swarmlet.api.constraints import node_matches
+from swarmlet.api.docker_json import from_docker
+from swarmlet.api.storage import unnamed_storages
+from swarmlet.api.volumes import ANONYMOUS
 from swarmlet.cli.migration.engine import Engine, EngineError, Json
-from swarmlet.cli.migration.plan import Plan
+from swarmlet.cli.migration.plan import Plan, role_constraints
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, stop_service, stopped_state
 from swarmlet.cli.provision.host import Refused
 from swarmlet.cli.provision.waiting import wait_until
 
 _TASK_LABEL = "com.docker.swarm.task.id"
+_SERVICE_LABEL = "com.docker.swarm.service.name"
 _HOLDER_LABEL = "swarmlet.keeps-volumes"
-_UNNAMED = re.compile(r"[0-9a-f]{64}")
 _STOP_TIMEOUT_SECONDS = 600.0
 _TIMEOUT_SECONDS = 120.0
 _FLUSH_INGRESS = """PATH=$PATH:/usr/sbin:/sbin
@@ -70,21 +75,48 @@ def check_containers(engine: Engine) -> None:
             )
 
 
+def check_role(swarm: DockerSwarm, plan: Plan, node: Json, role: str, joined: Iterable[pb.Node]) -> None:
+    """Raises Refused if with its new role the host could not run a service that needs it."""
+    name, before = hostname_of(node), from_docker(pb.Node, node)
+    after = from_docker(pb.Node, {**node, "Spec": {**node["Spec"], "Role": role or node["Spec"]["Role"]}})
+    docker = (from_docker(pb.Node, each) for each in swarm.nodes if each["Status"]["State"] != "down")
+    others = {each.description.hostname: each for each in (*docker, *joined, after)}.values()
+    problems = []
+    for spec in plan.specs.services:
+        fits = partial(node_matches, spec.task_template.placement.constraints)
+        is_needed = name in plan.hosts.get(spec.name, ()) or not any(map(fits, others))
+        if is_needed and fits(before) and not fits(after):
+            problems.append(f'service {spec.name} has "{role_constraints(spec)[0]}"')
+    if problems:
+        raise Refused(
+            f"it would become a {role}, but {', and '.join(problems)}: begin with another host, or "
+            f"replace that by node.hostname=={name}, in the file and with one "
+            '"docker service update --constraint-add NEW --constraint-rm OLD SERVICE"'
+        )
+
+
+def unnamed_losses(engine: Engine, hostname: str) -> Iterator[pb.Loss]:
+    """Yields the data that the host's tasks have in volumes without a name."""
+    for container, mount in _filled_volumes(engine):
+        service, target, name = container["Labels"][_SERVICE_LABEL], mount["Destination"], mount["Name"]
+        if unnamed_storages(pb.Task(unnamed_volumes=[pb.UnnamedVolume(target=target)])):
+            yield pb.Loss(
+                kind=pb.LOSS_KIND_EMPTY_VOLUME,
+                text=f"service {service} would get an empty volume at {target}, and its files would stay "
+                "in a volume without a name",
+                remedy=f"while it writes nothing, copy them from volume {name} on {hostname} to a named "
+                "volume, and mount that, in Docker and in its file",
+            )
+
+
 def keep_unnamed_volumes(engine: Engine) -> None:
     """Keeps Docker from deleting the tasks' unnamed volumes with files, by a container that uses them."""
-    for container in _containers(engine, _TASK_LABEL):
-        for mount in (each for each in container["Mounts"] or () if _UNNAMED.fullmatch(each.get("Name", ""))):
-            directory = shlex.quote(engine.get(f"/volumes/{mount['Name']}")["Mountpoint"])
-            if not engine.shell(f"find {directory} -type f | head -n 1"):
-                continue
-            holder = {"Image": container["ImageID"], "Cmd": ["true"], "Labels": {_HOLDER_LABEL: ""}}
-            binds = {"Binds": [f"{mount['Name']}:/kept"], "NetworkMode": "none"}
-            engine.request("POST", "/containers/create", {**holder, "HostConfig": binds})
-            service = container["Labels"]["com.docker.swarm.service.name"]
-            engine.host.say(
-                f"WARNING: service {service} gets an empty volume at {mount['Destination']}, as the volume "
-                f"has no name. Its files stay in volume {mount['Name']}"
-            )
+    for container, mount in _filled_volumes(engine):
+        holder = {"Image": container["ImageID"], "Cmd": ["true"], "Labels": {_HOLDER_LABEL: ""}}
+        binds = {"Binds": [f"{mount['Name']}:/kept"], "NetworkMode": "none"}
+        engine.request("POST", "/containers/create", {**holder, "HostConfig": binds})
+        service = container["Labels"][_SERVICE_LABEL]
+        engine.host.say(f"the files of {service} at {mount['Destination']} stay in volume {mount['Name']}")
 
 
 def drain(engine: Engine, manager: Engine, swarm: DockerSwarm, plan: Plan, node: Json) -> None:
@@ -150,6 +182,15 @@ def clean_up(engine: Engine) -> None:
     engine.shell(_FLUSH_INGRESS)
     for holder in _containers(engine, _HOLDER_LABEL, "all=1&"):
         engine.delete(f"/containers/{holder['Id']}")
+
+
+def _filled_volumes(engine: Engine) -> Iterator[tuple[Json, Json]]:
+    """Yields the tasks' containers and mounts with a volume that the engine has named, if it has files."""
+    for container in _containers(engine, _TASK_LABEL):
+        for mount in (m for m in container["Mounts"] or () if ANONYMOUS.fullmatch(m.get("Name", ""))):
+            directory = shlex.quote(engine.get(f"/volumes/{mount['Name']}")["Mountpoint"])
+            if engine.shell(f"find {directory} -type f | head -n 1"):
+                yield container, mount
 
 
 def _containers(engine: Engine, label: str, query: str = "") -> list[Json]:

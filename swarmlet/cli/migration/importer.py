@@ -16,15 +16,16 @@ from swarmlet.api.volumes import expected_node_id
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.migration import objects
+from swarmlet.cli.migration.conflicts import conflicts
 from swarmlet.cli.migration.engine import Engine
-from swarmlet.cli.migration.plan import Plan, make_plan
+from swarmlet.cli.migration.plan import Plan, make_plan, role_constraints
 from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, read_swarm
 from swarmlet.cli.requests import kind_of, warn
+from swarmlet.control.validation.holds import WAITS_FOR
 
 MANAGER_LABEL = "swarmlet.docker-manager"
 """The swarm's label with the [user@]host[:port] that it was imported from, until Docker's last host moves."""
-_HOLD = "node.labels.swarmlet.waits-for=="
 
 
 def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -> None:
@@ -35,7 +36,8 @@ def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -
     with manager.host.step("read the secrets"):
         known = {secret.spec.name for secret in client.find(pb.Secret)}
         read_secrets(manager, [each for each in swarm.secrets if each["Spec"]["Name"] not in known])
-        plan = make_plan(swarm)
+        plan = make_plan(swarm, client.find(pb.Node))
+    fail_with(conflicts(client, plan, joined_hosts(client)))
     client.update(pb.Cluster, None, lambda it: it.spec.labels.update({MANAGER_LABEL: str(manager.host)}))
     apply_plan(client, plan, with_registry_auth=with_registry_auth)
     if remaining := sorted(set(map(hostname_of, swarm.nodes)) - joined_hosts(client).keys()):
@@ -61,7 +63,20 @@ def apply_plan(client: Client, plan: Plan, *, with_registry_auth: bool) -> None:
 def preview_import(manager: Engine) -> None:
     """Prints what an import would do, and changes nothing. Raises CliError with what it would refuse."""
     with manager.host.step("read Docker's swarm"):
-        plan = make_plan(read_swarm(manager))
+        swarm = read_swarm(manager)
+    plan = make_plan(swarm)
+    if any(node["Spec"]["Role"] == "worker" for node in swarm.nodes):
+        plan.changes += (
+            f"service {spec.name} has {' and '.join(roles)}, and the first host that moves becomes a manager"
+            for spec in plan.specs.services
+            if (roles := role_constraints(spec))
+        )
+    images = {spec.task_template.container_spec.image for spec in plan.specs.services}
+    if unknown := sorted(each.partition("@")[0] for each in images - swarm.image_volumes.keys()):
+        plan.changes.append(
+            f"{manager.host} lacks {', '.join(unknown)}: volumes that these images declare would start "
+            "empty, and the move of a host refuses if they have files"
+        )
     for spec in plan.specs:
         click.echo(f"Would create {kind_of(spec)} {spec.name}")
     for key, hostname in sorted(plan.claims.items()):
@@ -93,7 +108,7 @@ def update_waiting(client: Client, plan: Plan) -> None:
     fail_with(failures_of(partial(_claim, client), requests))
     for service in client.find(pb.Service):
         if awaited := awaited_hosts(service.spec):
-            _update_hold(client, service, plan.hosts.get(service.spec.name, awaited) - joined.keys())
+            _update_hold(client, service, (plan.hosts.get(service.spec.name) or awaited) - joined.keys())
 
 
 def release_services(client: Client, hostname: str) -> None:
@@ -105,7 +120,7 @@ def release_services(client: Client, hostname: str) -> None:
 def awaited_hosts(spec: pb.ServiceSpec) -> set[str]:
     """Returns the hosts that a service waits for by its constraints."""
     constraints = spec.task_template.placement.constraints
-    return {each.removeprefix(_HOLD) for each in constraints if each.startswith(_HOLD)}
+    return {each.removeprefix(WAITS_FOR) for each in constraints if each.startswith(WAITS_FOR)}
 
 
 def joined_hosts(client: Client) -> dict[str, str]:
@@ -128,11 +143,14 @@ def existing_objects(client: Client) -> set[str]:
 def check_hostnames(client: Client, swarm: DockerSwarm) -> None:
     """Raises CliError unless hostnames tell the hosts apart, as claims and constraints rely on that."""
     joined = joined_hosts(client)
+    up = {n.description.hostname for n in client.find(pb.Node) if n.status.state != pb.NODE_STATE_DOWN}
     seen = set()
     for node in swarm.nodes:
         # A host that has moved is drained, and Docker takes a while to see that it is gone.
         if node["Status"]["State"] == "ready" and node["Spec"]["Availability"] != "drain":
-            if (name := hostname_of(node)) in seen or name in joined:
+            if (name := hostname_of(node)) in joined.keys() - up:
+                raise CliError(f'{name} is in Docker\'s swarm, and Down here: run "swarmlet node rm {name}"')
+            if name in seen or name in joined:
                 raise CliError(f"two hosts have the name {name}, and one is in Docker's swarm: rename one")
             seen.add(name)
 
@@ -155,8 +173,8 @@ def _update_hold(client: Client, service: pb.Service, hosts: Collection[str]) ->
 
 def _hold(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
     constraints = spec.task_template.placement.constraints
-    own: Sequence[str] = [each for each in constraints if not each.startswith(_HOLD)]
-    constraints[:] = [*own, *(_HOLD + hostname for hostname in sorted(hosts))]
+    own: Sequence[str] = [each for each in constraints if not each.startswith(WAITS_FOR)]
+    constraints[:] = [*own, *(WAITS_FOR + hostname for hostname in sorted(hosts))]
 
 
 def _show_waiting(plan: Plan, joined: Collection[str]) -> None:

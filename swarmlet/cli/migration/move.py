@@ -16,10 +16,12 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
+from swarmlet.cli.errors import CliError, fail_with
+from swarmlet.cli.losses import ALLOW_FLAG, refuse_data_loss
 from swarmlet.cli.migration import departure, importer
+from swarmlet.cli.migration.conflicts import conflicts
 from swarmlet.cli.migration.engine import Engine, Json
-from swarmlet.cli.migration.plan import Plan, make_plan
+from swarmlet.cli.migration.plan import Plan, make_plan, unfinished_update
 from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, is_manager, read_swarm
 from swarmlet.cli.options import GlobalOptions
@@ -62,22 +64,26 @@ class MovingHost(Host):
 def requested_move(hosts: Sequence[Host], flags: Mapping[str, Any]) -> Move | None:
     """Returns the move that a command's flags ask for, if any. Raises CliError."""
     if not flags["leave_docker_swarm"]:
-        if flags["docker_manager"]:
-            raise CliError("--docker-manager needs --leave-docker-swarm")
+        if flags["docker_manager"] or flags["allow_data_loss"]:
+            flag = "--docker-manager" if flags["docker_manager"] else ALLOW_FLAG
+            raise CliError(f"{flag} needs --leave-docker-swarm")
         return None
     if len(hosts) > 1:
         raise CliError("--leave-docker-swarm moves one host at a time")
-    return Move(hosts[0], flags["docker_manager"] or "", kernel_settings=not flags["no_kernel_settings"])
+    return Move(hosts[0], flags)
 
 
 class Move:
-    """`docker_manager` is the [user@]host[:port] of a manager of Docker's, or empty. All raise CliError."""
+    """`flags` are the command's. All methods raise CliError."""
 
-    def __init__(self, host: Host, docker_manager: str, *, kernel_settings: bool) -> None:
+    def __init__(self, host: Host, flags: Mapping[str, Any]) -> None:
         self._host = MovingHost(host.destination)
         self._engine = Engine(self._host)
-        self._docker_manager = docker_manager
-        self._kernel_settings = kernel_settings
+        self._docker_manager = flags["docker_manager"]
+        self._kernel_settings = not flags["no_kernel_settings"]
+        self._allows_data_loss = flags["allow_data_loss"]
+        self._role = "manager"
+        """That the host will have; empty for the one that it has in Docker."""
 
     def init_swarm(
         self, options: GlobalOptions, request: pb.SwarmInitRequest, name: str
@@ -113,6 +119,7 @@ class Move:
 
         Without a `role`, a manager of Docker's becomes a manager.
         """
+        self._role = role
         record = self._leave(options.connect())
         if record is not None:
             _take_addresses(request, record.network)
@@ -159,6 +166,7 @@ class Move:
             warn([failure], "WARNING: ")
         elif record.is_last:
             click.echo("Docker's swarm has ended, and all services run in Swarmlet.")
+            click.echo('"swarmlet stack deploy --dry-run" names the edits that your files need, if any.')
         elif record.services:
             click.echo(f"Now running in Swarmlet: {', '.join(record.services)}")
         elif importer.MANAGER_LABEL not in client.get(pb.Cluster).spec.labels:
@@ -242,7 +250,8 @@ class Move:
         addresses = (each["Addr"].rpartition(":")[0] for each in info["Swarm"].get("RemoteManagers") or ())
         raise Refused(
             "it is a worker of Docker's swarm: name a manager of that swarm with --docker-manager USER@HOST "
-            f"(it knows {', '.join(addresses) or 'none'})"
+            f"(it knows {', '.join(addresses) or 'none'}). "
+            'If that swarm has ended, run "docker swarm leave" there, and add it without --leave-docker-swarm'
         )
 
     def _check(
@@ -254,8 +263,9 @@ class Move:
             raise Refused(f"it is no node of the Docker swarm of {manager.host}: see --docker-manager")
         if (hostname := hostname_of(node)) != self._host.hostname:
             raise Refused(f'Docker knows it as {hostname}: run "systemctl restart docker" there')
-        plan = make_plan(swarm)
-        joined = set(importer.joined_hosts(client)) if client is not None else set()
+        nodes = client.find(pb.Node) if client is not None else []
+        plan = make_plan(swarm, nodes)
+        joined = {each.description.hostname for each in nodes}
         is_last = departure.is_last(swarm, plan, node, joined)
         if node.get("ManagerStatus"):
             departure.check_quorum(swarm.nodes, node["ID"])
@@ -263,11 +273,16 @@ class Move:
         local = {name for name, hosts in plan.hosts.items() if hostname in hosts}
         if client is not None:
             importer.check_hostnames(client, swarm)
+            fail_with(conflicts(client, plan, joined))
+            # The drain would start their tasks anew, from a spec that may not work.
+            updates = {each["Spec"]["Name"]: unfinished_update(each) for each in swarm.services}
+            fail_with([f"service {name}: {why}" for name, why in updates.items() if why])
             _check_imported(client, manager, swarm, plan, None if is_last else local)
-        else:
-            subjects = {f"service {name}" for name in local}
-            if problems := [each for each in plan.problems if is_last or each.partition(":")[0] in subjects]:
-                raise Refused("\n- ".join(["this could not be imported afterwards:", *problems]))
+        elif problems := [each for each in plan.problems if is_last or each.startswith("service ")]:
+            raise Refused("\n- ".join(["this could not be imported afterwards:", *problems]))
+        departure.check_role(swarm, plan, node, self._role, nodes)
+        if not self._allows_data_loss:
+            refuse_data_loss(departure.unnamed_losses(self._engine, hostname), ALLOW_FLAG)
         state = self._engine.read_file(f"{info['DockerRootDir']}/swarm/docker-state.json") or {}
         cluster = manager.get("/swarm")
         network = {
@@ -316,7 +331,8 @@ def _check_imported(
     client: Client, manager: Engine, swarm: DockerSwarm, plan: Plan, only: set[str] | None
 ) -> None:
     """Raises Refused for what the move would lose: the services of `only`, or else any object."""
-    services = {*plan.hosts, *(spec.name for spec in plan.specs.services)} if only is None else only
+    refused = {each.split()[1].rstrip(":") for each in plan.problems if each.startswith("service ")}
+    services = refused | {spec.name for spec in plan.specs.services} if only is None else only
     needed = {f"service {name}" for name in services}
     if only is None:
         needed |= {f"secret {each['Spec']['Name']}" for each in swarm.secrets}

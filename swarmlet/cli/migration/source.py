@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cached_property
+from urllib.parse import quote
 
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.migration.engine import Engine, Json
+from swarmlet.cli.migration.engine import Engine, EngineError, Json
 
 READER = "swarmlet-secret-reader"
 """The name of the temporary service that is given the secrets, and of its image."""
@@ -27,6 +29,8 @@ class DockerSwarm:
     services: list[Json]
     tasks: list[Json]
     has_autolock: bool = False
+    image_volumes: dict[str, list[str]] = field(default_factory=dict)
+    """The paths that images declare as volumes; only of the images that the manager has."""
 
     def slots_of(self, service: Json) -> dict[int, str]:
         """Returns the hostname where each slot of a replicated service runs, or ran last."""
@@ -37,6 +41,13 @@ class DockerSwarm:
         return {
             slot: hostnames[task["NodeID"]] for slot, task in latest.items() if task["NodeID"] in hostnames
         }
+
+    def hosts_of(self, service: Json) -> set[str]:
+        """Returns the hosts where a task of the service has had a container."""
+        ids = {
+            task["NodeID"] for task in self.tasks if task["ServiceID"] == service["ID"] and _has_started(task)
+        }
+        return {hostname_of(node) for node in self.nodes if node["ID"] in ids}
 
     def replicas_of(self, service: Json) -> int:
         """Returns how many tasks a replicated service should get: none if all have ended for good."""
@@ -50,11 +61,10 @@ class DockerSwarm:
 
     @cached_property
     def _latest_tasks(self) -> dict[str, dict[int, Json]]:
-        """By service and slot, the latest task that got a container."""
+        """By service and slot, the task that runs, or else the latest that got a container."""
         latest: dict[str, dict[int, Json]] = {}
-        for task in sorted(self.tasks, key=lambda task: task["CreatedAt"].rstrip("Z")):
-            has_started = (task["Status"].get("ContainerStatus") or {}).get("ContainerID")
-            if has_started and task.get("Slot") and task["DesiredState"] != "remove":
+        for task in sorted(self.tasks, key=lambda task: (_runs(task), task["CreatedAt"].rstrip("Z"))):
+            if _has_started(task) and task.get("Slot") and task["DesiredState"] != "remove":
                 latest.setdefault(task["ServiceID"], {})[task["Slot"]] = task
         return latest
 
@@ -69,7 +79,14 @@ def read_swarm(manager: Engine) -> DockerSwarm:
     # The list hides `host` and `bridge`, to which services refer by id too.
     used = {each["Target"] for service in services for each in _attachments(service["Spec"])}
     networks |= {each: manager.get(f"/networks/{each}") for each in used - networks.keys()}
+    image_volumes = {}
+    containers = (each["Spec"]["TaskTemplate"].get("ContainerSpec") for each in services)
+    for image in {each["Image"] for each in containers if each}:
+        with suppress(EngineError):
+            config = manager.get(f"/images/{quote(image, safe='/:@')}/json").get("Config") or {}
+            image_volumes[image] = sorted(config.get("Volumes") or ())
     return DockerSwarm(
+        image_volumes=image_volumes,
         nodes=manager.get("/nodes"),
         networks=sorted(networks.values(), key=lambda network: network["Name"]),
         configs=manager.get("/configs"),
@@ -102,6 +119,14 @@ def stop_service(manager: Engine, swarm: DockerSwarm, service_id: str) -> None:
     label = json.dumps({"Replicas": swarm.replicas_of(service), "Slots": swarm.slots_of(service)})
     labels = {**(spec.get("Labels") or {}), STOPPED_LABEL: label}
     manager.update("services", service, {**spec, "Labels": labels, "Mode": {"Replicated": {"Replicas": 0}}})
+
+
+def _has_started(task: Json) -> bool:
+    return bool((task["Status"].get("ContainerStatus") or {}).get("ContainerID"))
+
+
+def _runs(task: Json) -> bool:
+    return bool(task["Status"].get("State") == task["DesiredState"] == "running")
 
 
 def _attachments(spec: Json) -> list[Json]:

@@ -124,8 +124,8 @@ def init(
     """
     if not args and (given["context"] or given["no_kernel_settings"]):
         raise CliError("--context and --no-kernel-settings are for a host to install on: give USER@HOST")
-    if not args and (given["leave_docker_swarm"] or given["docker_manager"]):
-        raise CliError("--leave-docker-swarm and --docker-manager are for a host to move: give USER@HOST")
+    if not args and (given["leave_docker_swarm"] or given["docker_manager"] or given["allow_data_loss"]):
+        raise CliError("--leave-docker-swarm and its flags are for a host to move: give USER@HOST")
     certificate, key = read_root(given["ca_cert"], given["ca_key"])
     request = pb.SwarmInitRequest(
         advertise_addr=advertise_addr or "",

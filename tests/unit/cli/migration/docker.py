@@ -62,6 +62,8 @@ class Docker:
         self.swarm, self._changed = swarm, changed
         self.members = {node["Description"]["Hostname"] for node in swarm.nodes}
         self.files = {}
+        self.answers = {}
+        """By host and path, what an engine says of its images, volumes and containers."""
         self.starts = []
         """The services and hosts of the tasks that Docker has rescheduled."""
         for name in ("request", "shell", "read_file", "write_file", "remove_files"):
@@ -80,7 +82,12 @@ class Docker:
             status = {"NodeID": node["ID"], "NodeAddr": f"10.0.0.{host[-1]}", "LocalNodeState": "active"}
             status = status if host in self.members else {"NodeID": "", "LocalNodeState": "inactive"}
             return {"DockerRootDir": "/docker", "Swarm": {**status, "ControlAvailable": is_manager}}
-        if path in ("/containers/json", "/networks"):
+        if path.startswith(("/images/", "/volumes/", "/containers/")):
+            if (host, path) not in self.answers and path.startswith("/images/"):
+                raise EngineError("No such image", 404)
+            is_drained = node["Spec"]["Availability"] == "drain"
+            return [] if is_drained and path == "/containers/json" else self.answers.get((host, path), [])
+        if path == "/networks":
             return []
         if path == "/swarm":
             return {"Spec": {}}

@@ -129,7 +129,8 @@ def test_a_service_that_docker_has_stopped_is_imported_with_its_replicas_and_hos
     succeed(servers, IMPORT)
 
     spec = servers.cluster.service("files").spec
-    assert (spec.mode.replicated.replicas, awaited_hosts(spec), dict(spec.labels)) == (2, {"host3"}, {})
+    assert (spec.mode.replicated.replicas, awaited_hosts(spec)) == (2, {"host3"})
+    assert "swarmlet.moved" not in spec.labels
 
 
 def refusal(servers, docker, number):
