@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from urllib.parse import quote
 
@@ -17,6 +18,7 @@ from swarmlet.api.constraints import node_matches
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.storage import unnamed_storages
 from swarmlet.api.volumes import ANONYMOUS
+from swarmlet.cli.errors import CliError
 from swarmlet.cli.migration.engine import Engine, EngineError, Json
 from swarmlet.cli.migration.plan import Plan, role_constraints
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, stop_service, stopped_state
@@ -181,7 +183,10 @@ def clean_up(engine: Engine) -> None:
     wait_until(why_not, _TIMEOUT_SECONDS)
     engine.shell(_FLUSH_INGRESS)
     for holder in _containers(engine, _HOLDER_LABEL, "all=1&"):
-        engine.delete(f"/containers/{holder['Id']}")
+        # Docker removes its tasks' containers after it has left, with each volume that nothing else uses.
+        with suppress(CliError):
+            wait_until(lambda: "wait" if _containers(engine, _TASK_LABEL, "all=1&") else "", _TIMEOUT_SECONDS)
+            engine.delete(f"/containers/{holder['Id']}")
 
 
 def _filled_volumes(engine: Engine) -> Iterator[tuple[Json, Json]]:

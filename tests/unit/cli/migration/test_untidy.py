@@ -1,10 +1,12 @@
 """What holds the data of an untidy Docker swarm, and what the move refuses."""
 
 # ruff: noqa: F811
+from unittest.mock import Mock
+
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.migration import move
+from swarmlet.cli.migration import departure, move
 from swarmlet.cli.migration.importer import awaited_hosts
 from swarmlet.cli.migration.plan import make_plan
 from tests.unit.cli.migration.docker import a_docker_node, a_docker_service, a_docker_swarm, a_docker_task
@@ -227,3 +229,23 @@ def test_tasks_that_are_being_removed_do_not_tell_which_copy_is_current():
     tasks = [a_docker_task("db", host) | {"DesiredState": "remove"} for host in "ab"]
 
     assert "no task shows" in plan_of(a_docker_service("db", "/srv/db", replicas=0), *tasks).problems[0]
+
+
+@pytest.mark.parametrize(("polls", "deleted"), [(1, ["/containers/holder"]), (10**9, [])])
+def test_a_volume_is_held_until_docker_has_removed_its_tasks_containers(monkeypatch, polls, deleted):
+    engine, remaining = Mock(**{"get.return_value": []}), iter(range(polls, -1, -1))
+    left = []
+
+    def containers(_engine, label, _query=""):
+        if label == departure._HOLDER_LABEL:
+            return [{"Id": "holder"}]
+        left[:] = [{"Id": "task"}] * bool(next(remaining))
+        return left
+
+    monkeypatch.setattr(departure, "_containers", containers)
+    monkeypatch.setattr(departure, "_TIMEOUT_SECONDS", 5.0 if deleted else 0.0)
+
+    departure.clean_up(engine)
+
+    assert [call.args[0] for call in engine.delete.call_args_list] == deleted
+    assert bool(left) != bool(deleted)
