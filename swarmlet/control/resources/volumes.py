@@ -87,6 +87,13 @@ class Volumes(ControlBase):
         def release(transaction: Transaction) -> None:
             view = transaction.view
             check_not_moving(view, key.name)
+            claims = [c.spec for c in view.volume_claims.find("name", key.name) if not c.spec.released]
+            if not request.replica and any(each.replica != SHARED for each in claims):
+                places = sorted((each.replica, each.hostname) for each in claims)[:_NAMES_MAX]
+                raise FailedPrecondition(
+                    f'each replica has its own volume {key.name}: choose one with "swarmlet volume release '
+                    f'--replica N {key.name}" ({", ".join(f"{n} on {host}" for n, host in places)})'
+                )
             claim = claim_of(view, key)
             if claim is None:
                 raise NotFound(f"volume {key.name} has no claim{_of_replica(key)}")
@@ -106,7 +113,8 @@ class Volumes(ControlBase):
 
 def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
     name = claim.spec.name
-    stays = f"the data of volume {name} stays on {claim.spec.hostname}"
+    where = "was on the removed node" if view.nodes.get(claim.spec.node_id) is None else "stays on"
+    stays = f"the data of volume {name} {where} {claim.spec.hostname}"
     others = [copy for copy in copies_of(view, name) if copy.exists and not copy.HasField("claim")]
     if not others:
         return f"{stays}; its next task may start on another node, without that data"

@@ -160,9 +160,7 @@ def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None,
         return True
     sticky_id = "" if binding.keys else previous_node(p.view, task)
     home = p.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
-    obstacle = "it has not joined yet" if binding.is_expected else "the node was removed"
-    if home is None and not binding.is_expected and (p.view.cluster() or pb.Cluster()).spec.backup.repository:
-        obstacle += '; "swarmlet volume restore" or "swarm restore" brings its backup'
+    obstacle = binding.absence
     if home is not None:
         obstacle = Pipeline(task).rejection_reason(home)
         if (

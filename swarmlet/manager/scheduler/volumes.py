@@ -48,8 +48,8 @@ class Binding:
     """The only node for the task; empty if it may go to any."""
     waiting: str = ""
     """What the task says while that node cannot run it."""
-    is_expected: bool = False
-    """Whether that node has not joined yet."""
+    absence: str = "the node was removed"
+    """Why that node is not in the swarm, if it is not, and what the user can do."""
     preferred_id: str = ""
     """The node of a claim that was released, or of the other users of a project's folder."""
     problem: str = ""
@@ -134,7 +134,10 @@ class Bindings:
                 'bring them together with "swarmlet volume move"'
             )
         binding.node_id, binding.waiting = node_id, f"waits for {hostname}, which has its volume {key.name}"
-        binding.is_expected = node_id == expected_node_id(hostname)
+        if node_id == expected_node_id(hostname):
+            binding.absence = "it has not joined yet"
+        elif self._view.nodes.get(node_id) is None:
+            binding.absence += _after_removal(self._view, key, hostname)
 
     def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
         """Returns the result of `_locate`, cached for all tasks of a service that share the volume."""
@@ -202,6 +205,18 @@ def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node) -> bool:
     for key in keys:
         write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)
     return True
+
+
+def _after_removal(view: Tables, key: VolumeKey, hostname: str) -> str:
+    """What is left to a task whose volume was on a node that has been removed."""
+    namesakes = view.nodes.find("hostname", hostname)
+    is_empty = namesakes and not any(key.name in node.description.volumes.names for node in namesakes)
+    text = f", and the new {hostname} lacks the volume" if is_empty else ""
+    if (view.cluster() or pb.Cluster()).spec.backup.repository:
+        text += '; "swarmlet volume restore" or "swarm restore" brings its backup'
+    is_apart = any(claim.spec.replica != SHARED for claim in view.volume_claims.find("name", key.name))
+    arguments = f"--replica {key.replica} {key.name}" if is_apart else key.name
+    return f'{text}; "swarmlet volume release {arguments}" starts without the data'
 
 
 def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:

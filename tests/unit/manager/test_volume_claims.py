@@ -279,12 +279,32 @@ def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
     start(cluster, a_user())
     cluster.remove_node(node(cluster, "a"))
     cluster.run(60)
-    assert why(cluster) == "waits for a, which has its volume data (the node was removed)"
+    assert why(cluster) == (
+        "waits for a, which has its volume data "
+        '(the node was removed; "swarmlet volume release data" starts without the data)'
+    )
 
     cluster.add(a_host("a", "data"))
     cluster.run(5)
 
     assert places(cluster) == ["a"]
+
+
+@pytest.mark.parametrize("replica", [1, 2])
+def test_task_of_a_replaced_host_names_the_command_that_releases_its_replica(cluster, replica):
+    start(cluster, a_user(replicas=3, max_replicas=1))
+    host = claims(cluster)["data", replica]
+    has(cluster, host, "data")
+    cluster.remove_node(node(cluster, host))
+    cluster.run(60)
+
+    cluster.add(a_host(host))
+    cluster.run(5)
+
+    assert why(cluster).endswith(
+        f"(the node was removed, and the new {host} lacks the volume; "
+        f'"swarmlet volume release --replica {replica} data" starts without the data)'
+    )
 
 
 def test_claim_ends_if_no_task_ever_made_the_volume(cluster):

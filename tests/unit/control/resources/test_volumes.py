@@ -158,3 +158,25 @@ async def test_claim_for_a_host_that_is_still_to_join_replaces_only_another_such
         await claim(desk, "", expected_hostname="second")
     with pytest.raises(FailedPrecondition, match="a has joined already"):
         await claim(desk, "", "other", expected_hostname="a")
+
+
+async def test_volume_of_several_replicas_is_released_only_with_the_replica():
+    desk = desk_with()
+    await claim(desk, "a", replica=1)
+    await claim(desk, "b", replica=2, force=True)
+
+    with pytest.raises(FailedPrecondition, match=r"--replica N data.*1 on a, 2 on b"):
+        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data", replica=1))
+
+    assert [row[1] for row in await listed(desk) if row[3]] == ["b"]
+
+
+async def test_release_does_not_say_that_data_stays_on_a_removed_node():
+    desk = desk_with()
+    await claim(desk, "a")
+    await desk.store.update(lambda tx: tx.delete(pb.Node, "a"))
+
+    (warning,) = (await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))).warnings
+
+    assert warning.startswith("the data of volume data was on the removed node a")
