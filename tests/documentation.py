@@ -26,6 +26,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = sorted(
     [
         *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob("examples/*/README.md"),
         ROOT / "README.md",
         ROOT / "CONTRIBUTING.md",
         ROOT / "CHANGELOG.md",
