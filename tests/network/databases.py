@@ -19,6 +19,7 @@ from tests.network import postgres
 INSTALLED = Path("/var/cache/swarmlet")
 _START = """#!/bin/bash
 set -e
+shopt -s nullglob
 [ "$(id -u)" != 0 ] || { mkdir -p $DATA; chown -R $OWNER $DATA; exec setpriv --reuid $OWNER "$0" "$@"; }
 setting() { local file=$1_FILE; if [ -n "${!file}" ]; then cat "${!file}"; else echo "${!1}"; fi; }
 """
@@ -35,6 +36,7 @@ fi
 exec "$@"
 """
 _MYSQL_ENTRY = """
+for name in ${!MARIADB_*}; do declare MYSQL_${name#MARIADB_}="${!name}"; done
 if [ ! -e $DATA/mysql ]; then
   INSTALL
   "$@" --skip-networking &
@@ -46,12 +48,15 @@ if [ ! -e $DATA/mysql ]; then
       CREATE USER healthcheck@localhost IDENTIFIED BY '$check';
       CREATE USER $MYSQL_USER IDENTIFIED BY '$(setting MYSQL_PASSWORD)';
       GRANT ALL ON $MYSQL_DATABASE.* TO $MYSQL_USER;"
-    cat /docker-entrypoint-initdb.d/*.sql
+    cat /dev/null /docker-entrypoint-initdb.d/*.sql
     echo "ALTER USER root@localhost IDENTIFIED BY '${root:-$RANDOM$RANDOM}';"
   } | CLIENT -uroot
   kill $!; wait
 fi
 exec "$@"
+"""
+_MARIADB_CHECK = """#!/bin/sh
+[ "$(mariadb --defaults-extra-file=$DATA/.my-healthcheck.cnf -Ne 'SELECT @@skip_networking')" = 0 ]
 """
 _MYSQL_CONFIG = """[client]
 socket=/run/mysqld/mysqld.sock
@@ -154,7 +159,7 @@ def write_root(kind, file: Path) -> None:
 def _postgres():
     binaries = postgres.programs()
     sample = Path(f"/usr/share/postgresql/{binaries.parent.name}/postgresql.conf.sample")
-    programs = ("postgres", "initdb", "pg_ctl", "psql", "pg_dump", "pg_dumpall", "pg_restore")
+    programs = ("postgres", "initdb", "pg_ctl", "psql", "pg_dump", "pg_dumpall", "pg_restore", "pg_isready")
     paths = [
         *(binaries / name for name in programs),
         *(binaries.parent / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")),
@@ -175,7 +180,8 @@ def _mariadb():
     files |= {"/usr/bin/mariadbd": usr / "sbin/mariadbd", "/usr/share/mysql": usr / "share/mysql"}
     files["/usr/sbin/mariadbd"] = files["/usr/bin/mariadbd"]
     install = "mariadb-install-db --auth-root-authentication-method=normal --skip-test-db --cross-bootstrap"
-    return files, _mysql_texts("mariadb", install, "innodb-log-file-size=8M\n")
+    texts = _mysql_texts("mariadb", install, "innodb-log-file-size=8M\n")
+    return files, texts | {"/usr/local/bin/healthcheck.sh": _MARIADB_CHECK}
 
 
 def _mysql():
