@@ -10,7 +10,7 @@ import gc
 import sys
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from time import monotonic
+from time import monotonic, thread_time
 
 import uvloop
 
@@ -19,6 +19,9 @@ from swarmlet.node.memory import tune_allocator
 _SWITCH_SECONDS = 0.001
 _THRESHOLDS = (5000, 1, 3)
 """Most of a transaction's objects are gone before a collection. Those that survive are not examined again."""
+_COLLECT_SECONDS = 30.0
+_SHORT_SECONDS = 0.01
+"""The survivors of a periodic collection that took less processor time are examined again."""
 _THAW_SECONDS = 6 * 3600.0
 _THAW_GROWTH = 1.5
 
@@ -30,7 +33,14 @@ def run(main: Coroutine[object, object, None]) -> None:
     sys.setswitchinterval(_SWITCH_SECONDS)
     tune_allocator()
     with short_collections(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.get_loop().call_soon(_collect_periodically)
         runner.run(main)
+
+
+def _collect_periodically() -> None:
+    """Python collects by the number of objects, but a few in a cycle can hold megabytes, or a connection."""
+    gc.collect()
+    asyncio.get_running_loop().call_later(_COLLECT_SECONDS, _collect_periodically)
 
 
 @contextmanager
@@ -48,10 +58,15 @@ def short_collections() -> Iterator[None]:
     kept = gc.get_freeze_count()
     enough = 1
     """The lowest generation whose collection was thorough enough to freeze the objects that survived it."""
+    began = 0.0
 
     def collected(phase: str, info: dict[str, int]) -> None:
-        nonlocal thaw_at, kept, enough
-        if phase != "stop" or info["generation"] < enough:
+        nonlocal thaw_at, kept, enough, began
+        if phase == "start":
+            began = thread_time()
+            return
+        is_short = info["generation"] > enough and thread_time() - began < _SHORT_SECONDS
+        if info["generation"] < enough or is_short:
             return
         if monotonic() >= thaw_at:
             thaw_at = monotonic() + _THAW_SECONDS

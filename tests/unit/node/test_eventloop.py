@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import math
+import sys
 import weakref
 
 import pytest
@@ -41,3 +44,19 @@ def test_what_has_survived_a_collection_is_not_looked_at_again_until_its_time(
         assert found() is None
 
     assert gc.get_freeze_count() == 0
+
+
+def test_a_daemon_that_allocates_little_still_collects_what_has_survived_a_collection(monkeypatch) -> None:
+    monkeypatch.setattr(eventloop, "_COLLECT_SECONDS", 0.001)
+    monkeypatch.setattr(eventloop, "_SHORT_SECONDS", math.inf)
+    monkeypatch.setattr(eventloop, "tune_allocator", lambda: None)
+    monkeypatch.setattr(eventloop, "_SWITCH_SECONDS", sys.getswitchinterval())
+
+    async def main() -> None:
+        knot, collected = Knot(), asyncio.Event()
+        weakref.finalize(knot, collected.set)
+        gc.collect()
+        del knot
+        await asyncio.wait_for(collected.wait(), 30)
+
+    eventloop.run(main())
