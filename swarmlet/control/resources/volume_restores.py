@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -54,6 +53,7 @@ from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
+from swarmlet.util.locks import Locks
 from swarmlet.util.quantities import format_size
 from swarmlet.util.task_set import run_to_completion
 
@@ -98,7 +98,7 @@ class Restores:
     now: Callable[[], datetime]
     rng: random.Random
     _filling: set[str] = field(default_factory=set)
-    _locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    _locks: Locks = field(default_factory=Locks)
     """Held until the end of a restore's clean-up, for which the next one waits instead of failing."""
 
     async def restore(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from weakref import WeakValueDictionary
 
 import structlog
 
@@ -19,6 +18,7 @@ from swarmlet.manager.certificates import backoff
 from swarmlet.manager.certificates.outside import DnsProvider, NameServer, OrderError, ProviderError
 from swarmlet.store.acme_secrets import dns_options
 from swarmlet.store.store import Store
+from swarmlet.util.locks import Locks
 
 PROPAGATION_SECONDS = 120
 POLL_SECONDS = 2.0
@@ -48,7 +48,7 @@ class DnsChallenges:
         self._provider = provider
         self._edit = edit
         self._seconds = seconds
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks = Locks()
 
     def lock(self, name: str, provider: str) -> asyncio.Lock:
         """Returns the lock of the name's challenge record.
@@ -57,7 +57,7 @@ class DnsChallenges:
         one value for all names of a customer's domain.
         """
         key = ".".join(name.split(".")[-3:]) if provider == "duckdns" else _record_name(name)
-        return self._locks.setdefault(key, asyncio.Lock())
+        return self._locks[key]
 
     async def publish(
         self, certificate: pb.Certificate, settings: pb.ACMEConfig, order_url: str, value: str

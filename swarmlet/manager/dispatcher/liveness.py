@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -26,6 +26,7 @@ from swarmlet.api.departure import (
 )
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.store.store import Store, Transaction
+from swarmlet.util.locks import Locks
 
 MISSED_PERIODS = 3
 """Heartbeats that may be missing before a node is DOWN (SwarmKit's)."""
@@ -60,7 +61,7 @@ class Liveness:
         """Nodes whose deadline is the end of their restart's grace period."""
         self._answering: Counter[str] = Counter()
         # A node must not be marked DOWN and READY at the same time.
-        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._locks = Locks()
         self._wake = asyncio.Event()
         self.time = self._clock.time
         self.first_deadline = 0.0
@@ -115,7 +116,6 @@ class Liveness:
         """Forgets a node that was removed from the cluster."""
         self._deadlines.pop(node_id, None)
         self._restarting.discard(node_id)
-        self._locks.pop(node_id, None)
 
     async def register(
         self, node_id: str, hello: pb.Hello, caller: pb.NodeCaller, period_seconds: float

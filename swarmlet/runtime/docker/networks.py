@@ -27,6 +27,7 @@ from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.config import OWNER_LABEL
 from swarmlet.runtime.docker.config_networks import with_configuration
 from swarmlet.runtime.docker.subnets import subnets_of
+from swarmlet.util.locks import Locks
 
 NETWORK_LABEL: Final = networks.ENGINE_NETWORK_LABEL
 _SHORT_ID: Final = 8
@@ -95,7 +96,7 @@ class EngineNetworks:
         """By id: networks that are kept even without a task, for standalone containers (see
         `docker.standalone_containers`).
         """
-        self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._locks = Locks()
         self._users: dict[str, dict[str, pb.Task]] = defaultdict(dict)
         """Network id -> its tasks, by id."""
         self._removing_former = asyncio.Lock()
