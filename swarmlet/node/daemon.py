@@ -325,10 +325,6 @@ class Daemon:
                 return await self._leave_locked(self._locked, request)
             if swarm is None:
                 raise Unavailable(NOT_PART_OF_A_SWARM)
-            if swarm.manager is not None and not request.force:
-                from swarmlet.node.quorum_warnings import manager_leave_warning
-
-                raise FailedPrecondition(manager_leave_warning(swarm.manager.raft))
             warnings = await swarm.leave(force=request.force)
             await self._abandon()
             return pb.SwarmLeaveResponse(warnings=warnings)

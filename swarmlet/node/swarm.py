@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -42,6 +42,7 @@ from swarmlet.node.connection_warnings import certificate_remedy, containers_lef
 from swarmlet.node.copies import CopyMark, OriginalAnswers, answers_at
 from swarmlet.node.memory import trim_periodically
 from swarmlet.node.networks import network_of, table_file
+from swarmlet.node.role import RETRY_SECONDS, RoleFollower
 from swarmlet.node.runtimes import start_cleanup
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.node.state.directory import Membership, StateDir
@@ -55,7 +56,7 @@ from swarmlet.util.task_set import cancel, run_to_completion
 if TYPE_CHECKING:
     from swarmlet.node.manager import Manager
 
-RETRY_SECONDS = 1.0
+DEMOTION_SECONDS = 20.0
 ENGINE_SECONDS = 10.0
 SAVE_AGAIN_SECONDS = 10.0
 REACH_SECONDS = 2.0
@@ -326,11 +327,25 @@ class SwarmNode:
             certificate_remedy(self.identity, self._now()) if self._cut_off_seconds >= CERTAIN_SECONDS else ""
         )
 
+    async def _require_worker(self) -> None:
+        """Raises FailedPrecondition on a manager. Waits for one that has just been demoted."""
+        own = self.manager and self.manager.store.view.nodes.get(self.identity.node_id)
+        if own and own.spec.role == pb.NODE_ROLE_WORKER:
+            managing = [task for task in self._tasks if task.get_name() == "manager"]
+            await asyncio.wait(managing, timeout=DEMOTION_SECONDS)
+        if self.manager is not None:
+            from swarmlet.node.quorum_warnings import manager_leave_warning
+
+            raise FailedPrecondition(manager_leave_warning(self.manager.raft))
+
     async def leave(self, *, force: bool) -> list[str]:
         """Gives up this node's vote, tasks and networks; returns warnings. Call `stop` afterwards.
 
-        Raises FailedPrecondition, with nothing changed, if the engine does not answer, unless forced.
+        Unless forced, raises FailedPrecondition, with nothing changed, on a manager and if the engine
+        does not answer.
         """
+        if not force:
+            await self._require_worker()
         away = await self._engine_error()
         if away and not force:
             raise FailedPrecondition(
@@ -548,53 +563,3 @@ class SwarmNode:
             # hear of that by itself.
             self.manager.raft.superseded(info.generation)
         self._role.wants(desired)
-
-
-@dataclass(eq=False, kw_only=True)
-class RoleFollower:
-    """Compares the certificate, the role that the leader wants, and whether the manager's half runs."""
-
-    certified: Callable[[], pb.NodeRole.ValueType]
-    has_manager: Callable[[], bool]
-    renew: Callable[[], Awaitable[None]]
-    """Gets a certificate in the role that the leader wants then."""
-    begin_manager: Callable[[], Awaitable[None]]
-    changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
-    """Hold it while the manager's half is being stopped: the next one needs its ports and files."""
-    _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
-
-    def __post_init__(self) -> None:
-        self._wanted = self.certified()
-
-    def wants(self, role: pb.NodeRole.ValueType) -> None:
-        """Records the role that the leader wants this node to have."""
-        self._wanted = role
-        self._reported.set()
-
-    def manager_ended(self) -> None:
-        """Makes the follower check the role again, after the raft group has removed this manager."""
-        self._reported.set()
-
-    async def run(self) -> None:
-        """Works until cancelled; retries after errors."""
-        while True:
-            await self._reported.wait()
-            self._reported.clear()
-            async with self.changing:
-                is_done = await self._follow()
-            if not is_done:
-                await asyncio.sleep(RETRY_SECONDS)
-                self._reported.set()
-
-    async def _follow(self) -> bool:
-        # A manager keeps its role until the raft group has removed it.
-        if self.has_manager() or pb.NODE_ROLE_MANAGER not in (self._wanted, self.certified()):
-            return True
-        try:
-            await self.renew()
-            if self.certified() == pb.NODE_ROLE_MANAGER:
-                await self.begin_manager()
-        except (SwarmletError, OSError) as error:
-            log.warning("role not changed yet", desired_role=pb.NodeRole.Name(self._wanted), error=str(error))
-            return False
-        return True

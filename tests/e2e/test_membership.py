@@ -95,6 +95,17 @@ def test_many_changes_asked_for_at_once_end_in_what_the_nodes_say(group: Command
     _until_managers(group, MANAGERS, ask="manager1")
 
 
+def test_a_manager_can_leave_as_soon_as_it_has_been_demoted(group: Commands) -> None:
+    leaving = group.leader()
+    ask = next(name for name in MANAGERS if name != leaving)
+    group.swarmlet("node", "demote", leaving, node=leaving)
+
+    assert "Node left the swarm" in group.swarmlet("swarm", "leave", node=leaving)
+
+    group.swarmlet("node", "rm", "--force", leaving, node=ask)
+    _join_again(group, leaving, ask)
+
+
 def test_a_lost_manager_is_demoted_and_removed_and_told_so_when_it_comes_back(group: Commands) -> None:
     lost = next(name for name in MANAGERS if name != group.leader())
     ask, other = (name for name in MANAGERS if name != lost)

@@ -9,8 +9,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.node import swarm
-from swarmlet.node.swarm import RoleFollower
+from swarmlet.node import role
+from swarmlet.node.role import RoleFollower
 
 MANAGER, WORKER = pb.NODE_ROLE_MANAGER, pb.NODE_ROLE_WORKER
 
@@ -107,7 +107,7 @@ async def test_a_manager_that_is_promoted_again_while_it_ends_becomes_one_again(
 async def test_a_manager_that_could_not_begin_is_tried_again(
     worker: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(swarm, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(role, "RETRY_SECONDS", 0)
     worker.failures = [
         FailedPrecondition("cannot listen on 10.0.0.1:2377"),
         OSError(errno.ENOSPC, "no space left on device"),

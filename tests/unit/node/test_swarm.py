@@ -16,9 +16,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.node import swarm
 from swarmlet.node.manager import Manager
+from swarmlet.node.role import RoleFollower
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
-from swarmlet.node.swarm import RoleFollower, SwarmNode
+from swarmlet.node.swarm import SwarmNode
 from tests.unit.node.statedirs import a_state_directory
 
 

@@ -1,0 +1,66 @@
+"""Gives a node the role that the leader wants it to have."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+
+RETRY_SECONDS = 1.0
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(eq=False, kw_only=True)
+class RoleFollower:
+    """Compares the certificate, the role that the leader wants, and whether the manager's half runs."""
+
+    certified: Callable[[], pb.NodeRole.ValueType]
+    has_manager: Callable[[], bool]
+    renew: Callable[[], Awaitable[None]]
+    """Gets a certificate in the role that the leader wants then."""
+    begin_manager: Callable[[], Awaitable[None]]
+    changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
+    """Hold it while the manager's half is being stopped: the next one needs its ports and files."""
+    _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+
+    def __post_init__(self) -> None:
+        self._wanted = self.certified()
+
+    def wants(self, role: pb.NodeRole.ValueType) -> None:
+        """Records the role that the leader wants this node to have."""
+        self._wanted = role
+        self._reported.set()
+
+    def manager_ended(self) -> None:
+        """Makes the follower check the role again, after the raft group has removed this manager."""
+        self._reported.set()
+
+    async def run(self) -> None:
+        """Works until cancelled; retries after errors."""
+        while True:
+            await self._reported.wait()
+            self._reported.clear()
+            async with self.changing:
+                is_done = await self._follow()
+            if not is_done:
+                await asyncio.sleep(RETRY_SECONDS)
+                self._reported.set()
+
+    async def _follow(self) -> bool:
+        # A manager keeps its role until the raft group has removed it.
+        if self.has_manager() or pb.NODE_ROLE_MANAGER not in (self._wanted, self.certified()):
+            return True
+        try:
+            await self.renew()
+            if self.certified() == pb.NODE_ROLE_MANAGER:
+                await self.begin_manager()
+        except (SwarmletError, OSError) as error:
+            log.warning("role not changed yet", desired_role=pb.NodeRole.Name(self._wanted), error=str(error))
+            return False
+        return True
