@@ -23,8 +23,7 @@ run() {
     # With Debian's client, which is no newer than its engine.
     sidebyside) PATH=/usr/bin:$PATH "$python" -m tests.sidebyside ;;
     torture) "$python" -m tests.torture --minutes 2 --seed 1 ;;
-    # Its last third begins after an hour, when the first pushed images have been removed.
-    longrun) "$python" -m tests.longrun --minutes 100 ;;
+    longrun) "$python" -m tests.longrun ;;
     *) echo "no such suite: $1" && false ;;
   esac
 }

@@ -14,7 +14,9 @@ from uuid import uuid4
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.lab.cluster import Lab
+from swarmlet.manager.certificates.lifecycle import UNUSED_MAX
 from swarmlet.manager.image_replicator import KEEP_OLDER
+from swarmlet.store.history import OWN_RECORDS_MAX
 from swarmlet.store.store import OPERATIONS_REMEMBERED
 from tests.engine.engine import root_file_system
 from tests.network import traefik
@@ -117,10 +119,23 @@ class Acts:
             made = control.CreateConfig(pb.CreateConfigRequest(operation_id=uuid4().hex, spec=spec))
             control.RemoveConfig(pb.RemoveConfigRequest(operation_id=uuid4().hex, config_id=made.config_id))
         traefik.use_as_router(self._commands)
+        self._fill_certificates_and_events()
         os.environ["DOCKER_HOST"] = self._lab.backend.engine_url(self._lab.layout.node(RESTARTED))
         # Debian's client, which builds without buildx.
         os.environ["PATH"] = f"/usr/bin:{os.environ['PATH']}"
         self._up(_PROJECT)
+
+    def _fill_certificates_and_events(self) -> None:
+        """The swarm records two events of its own for each certificate, and keeps some unused ones."""
+        routes = (f"--route=filler{number}.test:80" for number in range(OWN_RECORDS_MAX // 2))
+        self._run("service create --detach --no-resolve-image --name filler --replicas 0", *routes, BASE)
+
+        def valid() -> int:
+            return self._run("certificate ls").count("valid until")
+
+        self._commands.until(lambda: valid() == OWN_RECORDS_MAX // 2, "certificates", timeout=TIMEOUT_SECONDS)
+        self._run("service rm filler")
+        self._commands.until(lambda: valid() == UNUSED_MAX, "unused certificates", timeout=TIMEOUT_SECONDS)
 
     def recent_pushes(self) -> int:
         """How many images the swarm keeps because they are new."""

@@ -15,7 +15,7 @@ GROWTH_MAX = {
     "open files": 4,
     # Pools start another thread only when all of theirs are busy.
     "threads": 4,
-    # Pushed images are kept for an hour, and the swarm's own 2,000 events take longer than that to fill.
+    # Pushed images are kept for an hour.
     "snapshot, KiB": 64,
     # The journal is emptied at each snapshot.
     "state directory, KiB": 512,
