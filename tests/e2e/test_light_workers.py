@@ -34,7 +34,7 @@ SHARED = {
     *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
     *("swarmlet.store.authors", "swarmlet.store.history"),
 }
-UNUSED_WITH_CONTAINERS = {"rich", "psutil", "prometheus_client", "swarmlet.runtime.process.runtime"}
+UNUSED_WITH_CONTAINERS = {"rich", "prometheus_client", "swarmlet.runtime.process.runtime"}
 """Each would cost a worker from a third of a MiB to several."""
 
 

@@ -46,11 +46,14 @@ async def test_few_containers_are_synced_at_once_however_many_there_are(node, mo
             busy.discard(self)
             return {}
 
-    containers = (await joined(node, monkeypatch, Counted))._sandboxes
+    plane = await joined(node, monkeypatch, Counted)
+    containers = plane._sandboxes
     (first,) = containers.opened()
     containers._by_path.update({str(n): copy.copy(first) for n in range(99)})
 
-    assert len(await containers.sync(verify=True)) == 100
+    # As the reconciler calls it: never beside its periodic repair.
+    async with plane._reconciler._syncing:
+        assert len(await containers.sync(verify=True)) == 100
 
     assert 1 < max(at_once) <= 4
 
