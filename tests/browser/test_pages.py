@@ -187,6 +187,10 @@ async def test_everything_can_be_done_from_the_page_and_shows_its_command_line(
             await page.until(f"!document.querySelector('#main').innerText.includes('old-{noun}')")
         await page.click("Stacks", within="nav")
         await page.click("tiny", within="table")
+        (lab.directory / "tiny.yml").write_text("services: {one: {image: 'one:2', command: sleep 3600}}")
+        lab.swarmlet("stack", "deploy", "--detach", "--resolve-image", "never", "-c", file, "tiny")
+        await change(page, "Roll back", "swarmlet stack rollback tiny")
+        assert [row["Image"] for row in lab.rows("stack", "services", "tiny")] == ["one:1"]
         await change(page, "Remove", "swarmlet stack rm tiny")
         await page.until("location.pathname === '/stacks'")
         assert "tiny" not in lab.swarmlet("stack", "ls")
