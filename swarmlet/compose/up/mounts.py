@@ -77,8 +77,14 @@ class Mounts:
                 self._project.refuse(("services", name, "volumes"), text)
             else:
                 if result.startswith(f"{pinned}volume "):
-                    result += backup_note(self._project.section("services"), name, mount)
+                    result += self._backup_note(name, mount)
                 self.lines.append(f"{name}: {shown and f'{shown} at '}{mount.get('target')}: {result}")
+
+    def _backup_note(self, service: str, mount: Mount) -> str:
+        declared, mounts = self._project.section("services"), self._sources.mounts
+        return backup_note(
+            {name: {**declared[name], "volumes": mounts[name]} for name in declared}, service, mount
+        )
 
     def _shown(self, mount: Mount) -> str:
         if not self._sources.is_local(mount):
@@ -88,7 +94,12 @@ class Mounts:
 
     def _describe_data(self, path: Path) -> str:
         name = self._sources.volume_name(path)
-        line = f"volume {name}, {'as it is' if name in self._deployed.volumes else 'new and empty'}"
+        state = "as it is" if name in self._deployed.volumes else "new and empty"
+        around = (each for each in path.parents if self._sources.kinds.get(each) is Kind.FOLDER)
+        former = next(map(self._sources.volume_name, around), None)
+        if former in self._deployed.volumes and name not in self._deployed.volumes:
+            state = f"new, with what tasks have written there in {former}"
+        line = f"volume {name}, {state}"
         if outer := next((each for each in path.parents if each in self._data), None):
             line += f", apart from {self._sources.volume_name(outer)}"
         with suppress(OSError):
@@ -105,7 +116,7 @@ class Mounts:
             name = self._sources.volume_name(source)
             line = f", into volume {name}"
             if self._deployed.folders.get(name, pb.ProjectFolder()).is_written:
-                line += backup_note(self._project.section("services"), service, mount)
+                line += self._backup_note(service, mount)
             if mount.get("read_only"):
                 return line
             apart = f", but other nodes do not see it: list uploads below {EXTENSION}.data"

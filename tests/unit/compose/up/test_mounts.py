@@ -217,6 +217,15 @@ def test_only_files_that_the_swarm_has_can_be_missing(tmp_path):
         mounting(tmp_path, "./d:/d", deployed=laid())
 
 
+def test_line_of_a_subfolder_that_becomes_data_tells_where_its_files_come_from(tmp_path):
+    chosen = "x-swarmlet: {data: [./d/uploads], backup: {cron: '0 3 * * *'}}"
+    text = f"services: {{web: {{image: a, volumes: ['./d:/d'], {chosen}}}}}"
+
+    line = translated(tmp_path, text, {"d/a": ""}, deployed=laid(is_written=True)).mounts[1]
+
+    assert line.endswith("new, with what tasks have written there in shop_dir-d")
+
+
 @pytest.mark.parametrize("place", ["web", "top"])
 def test_subfolders_can_be_listed_in_a_service_or_at_the_top(tmp_path, place):
     lists = {"web": "", "top": "", place: "x-swarmlet: {data: [./wp/a/uploads], files: [./wp/theme]}"}
