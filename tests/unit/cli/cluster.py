@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
@@ -73,13 +73,16 @@ class Cluster:
         tables = (self.view.services, self.view.networks, self.view.secrets, self.view.configs)
         return {found.id: found.version.index for table in tables for found in table}
 
+    def change(self, edit: Callable[[Transaction], None]) -> None:
+        asyncio.run_coroutine_threadsafe(self.desk.store.update(edit), self.loop).result()
+
     def end_tasks(self) -> None:
         def end(transaction: Transaction) -> None:
             for task in transaction.view.tasks:
                 if transaction.view.services.get(task.service_id) is None:
                     transaction.delete(pb.Task, task.id)
 
-        asyncio.run_coroutine_threadsafe(self.desk.store.update(end), self.loop).result()
+        self.change(end)
 
     def lose_node(self, service: str = "") -> None:
         """All tasks, or those of one service, turn out to be on a node that is down."""
@@ -95,7 +98,7 @@ class Cluster:
                     for attached in task.spec.networks:
                         changed.networks_attachments.add(network=networks[attached.target])
 
-        asyncio.run_coroutine_threadsafe(self.desk.store.update(lose), self.loop).result()
+        self.change(lose)
 
     async def work(self) -> None:
         """Gives every service the tasks that it should have, at every change."""

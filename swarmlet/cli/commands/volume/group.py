@@ -92,7 +92,10 @@ def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     states = {name: "none" for names in unsaved.values() for name in names}
     for service in (each for each in services if each.spec.HasField("backup")):
         names = {*saved_volumes(service), *service.backup_status.volumes} - states.keys()
-        states |= dict.fromkeys(names, service_job(service).state(datetime.now(UTC)))
+        state = service_job(service).state(datetime.now(UTC))
+        for name in names:
+            is_new = state == "ok" and name not in service.backup_status.volumes
+            states[name] = "scheduled" if is_new else state
     return states
 
 

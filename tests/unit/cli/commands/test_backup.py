@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.engineapi.preserve_fields import preserve_fields
-from tests.builders import a_secret
+from tests.builders import a_node, a_secret
 
 URL = "s3:https://s3.test/bucket"
 SECRET = "RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two\n"
@@ -178,6 +178,22 @@ def test_data_without_a_backup_is_named_until_it_has_one_or_needs_none(run, repo
 
     run(f"{CREATE.replace('db', 'saver')},readonly {DAILY} busybox")
     assert "no backup" not in run(command)
+
+
+def test_a_volume_that_is_newer_than_the_last_backup_is_not_shown_as_saved(run, cluster, repository):
+    run(f"{CREATE} --mount source=uploads,target=/uploads {DAILY} web")
+
+    def back_up(transaction):
+        node = a_node("one")
+        node.description.volumes.names.extend(["data", "uploads"])
+        transaction.create(node)
+        with transaction.edit(cluster.service("db")) as changed:
+            changed.backup_status.last_success.GetCurrentTime()
+            changed.backup_status.volumes.append("data")
+
+    cluster.change(back_up)
+
+    assert run("volume ls --format '{{.Name}} {{.Backup}}'").splitlines() == ["data ok", "uploads scheduled"]
 
 
 @pytest.mark.parametrize("value", ['"correct horse"  # noted', "horse # noted", '"a" # "b"', " # none yet"])
