@@ -108,7 +108,7 @@ step "tests"
 # order of their names: those that take longest come first, and small ones fill what is left.
 # Coverage of what it is asked of below alone: the rest runs faster without.
 "${pytest[@]}" -n "$jobs" --dist loadfile --no-loadscope-reorder \
-  --junitxml="$scratch/report.xml" --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
+  --junitxml="$scratch/report.xml" --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.rules --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
   --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
   tee "$scratch/pytest.log"
 
@@ -118,7 +118,7 @@ if [ -n "${CHECK_SUITES:-}" ] || [ "$scope" = all ]; then
 fi
 
 # Mostly by unit tests. Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
-for gate in {api,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
+for gate in {api,rules,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
   package=${gate%:*}
   step "coverage of $package"
   "$bin/coverage" report --include="swarmlet/$package/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |

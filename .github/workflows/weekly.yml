@@ -33,7 +33,7 @@ jobs:
       - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends nginx
       - run: python3 -m venv .venv && .venv/bin/pip install -q -c requirements.lock -e '.[dev]'
       - run: |
-          image=$(.venv/bin/python -c 'from swarmlet.api.routes import router; print(router.DEFAULT_IMAGE)')
+          image=$(.venv/bin/python -c 'from swarmlet.rules.routes import router; print(router.DEFAULT_IMAGE)')
           docker cp "$(docker create "$image"):/usr/local/bin/traefik" .venv/bin
           PATH=$PWD/.venv/bin:$PATH
           traefik version && nginx -v

@@ -17,8 +17,8 @@ from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.logposition import options_for
-from swarmlet.api.routes.router import is_router
 from swarmlet.api.tasktemplates import container_name
+from swarmlet.rules.routes.router import is_router
 from swarmlet.runtime.base import LogRecord
 from swarmlet.util.task_set import cancel
 

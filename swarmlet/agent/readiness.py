@@ -12,8 +12,9 @@ from functools import partial
 import structlog
 
 from swarmlet.agent.link import ManagerLink
-from swarmlet.api import copies, pb
+from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, NotFound, SwarmletError, Unavailable
+from swarmlet.rules import copies
 from swarmlet.runtime.base import Runtime
 from swarmlet.util.task_set import cancel
 

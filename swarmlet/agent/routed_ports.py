@@ -18,8 +18,8 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
-from swarmlet.api.routes.spec import target_ports
 from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.rules.routes.spec import target_ports
 
 TIMEOUT_SECONDS = 120.0
 """How long a task that is otherwise ready may take to open its ports, unless it has a start period."""

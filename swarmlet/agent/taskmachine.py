@@ -23,8 +23,8 @@ from swarmlet.agent import routed_ports
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import NotFound
 from swarmlet.api.pb import TaskState
-from swarmlet.api.routes.closed_ports import describe_closed
 from swarmlet.network.table import ServiceProxy
+from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import cancel, first_of

@@ -21,10 +21,10 @@ from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, retry_until_done
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.api.port_targets import with_ipv6_addresses
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.volumes import written_names
 from swarmlet.network.table import EndpointTable, ServiceProxy
+from swarmlet.rules.port_targets import with_ipv6_addresses
+from swarmlet.rules.volumes import written_names
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
 from swarmlet.util.task_set import TaskSet, cancel

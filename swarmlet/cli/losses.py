@@ -53,7 +53,7 @@ def restarted(spec: pb.ServiceSpec) -> pb.ServiceSpec:
 
 def refuse_data_loss(losses: Iterable[pb.Loss], flag: str) -> None:
     """Raises CliError if data would be lost. `flag` lets the command go on."""
-    from swarmlet.api.losses import describe_loss, loses_data
+    from swarmlet.rules.losses import describe_loss, loses_data
 
     if reasons := [describe_loss(loss) for loss in losses if loses_data(loss)]:
         raise CliError("\n".join([*reasons, f"Nothing was changed. To go on all the same, use {flag}"]))
@@ -68,7 +68,7 @@ class Warnings:
 
     def announce(self, losses: Iterable[pb.Loss], *, is_accepted: bool = False) -> None:
         """Prints the losses. Raises CliError if a user at a terminal declines a grave one."""
-        from swarmlet.api.losses import describe_loss, loses_data
+        from swarmlet.rules.losses import describe_loss, loses_data
 
         new = [loss for loss in losses if describe_loss(loss) not in self.given]
         is_grave = any(loses_data(loss) or loss.kind == pb.LOSS_KIND_PATH_OPENS for loss in new)

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.api.backups.coverage import needs_backup
 from swarmlet.compose.schema import EXTENSION
+from swarmlet.rules.backups.coverage import needs_backup
 
 
 def backup_note(services: Mapping[str, Any], name: str, mount: Mapping[str, Any]) -> str:

@@ -7,8 +7,6 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.routes.options import PROTOCOLS, forward_auth_text, parse_forward_auth
-from swarmlet.api.routes.spec import canonical_route, parse_route, route_text
 from swarmlet.compose.field_types import (
     FieldType,
     Flag,
@@ -22,6 +20,8 @@ from swarmlet.compose.field_types import (
     Word,
 )
 from swarmlet.compose.yaml_loader import BROKEN
+from swarmlet.rules.routes.options import PROTOCOLS, forward_auth_text, parse_forward_auth
+from swarmlet.rules.routes.spec import canonical_route, parse_route, route_text
 
 _TARGET = Record({"host": Text(api="Host"), "path": Text(api="Path"), "port": Integer(api="TargetPort")})
 _OPTIONS = Record(

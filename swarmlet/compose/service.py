@@ -6,10 +6,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from swarmlet.api.privileges import capabilities
 from swarmlet.compose import IMAGE_LABEL, schema
 from swarmlet.compose.project import Project
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.privileges import capabilities
 
 DEFAULT_NETWORK = "default"
 PREDEFINED_NETWORKS = ("bridge", "default", "host", "none")

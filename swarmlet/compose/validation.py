@@ -10,8 +10,6 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.routes.passwords import read_passwords
-from swarmlet.api.routes.spec import password_secrets
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.project import Project
 from swarmlet.compose.schema import EXTENSION
@@ -20,6 +18,8 @@ from swarmlet.compose.yaml_loader import KeyPath
 from swarmlet.control.validation.network_spec import fill_network_defaults, validate_network_spec
 from swarmlet.control.validation.secret_config_spec import validate_payload_spec
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.rules.routes.passwords import read_passwords
+from swarmlet.rules.routes.spec import password_secrets
 
 
 def validate(project: Project, stack: Stack) -> None:

@@ -22,24 +22,24 @@ from swarmlet.control.executions import execute, service_stats
 from swarmlet.control.interface import ControlInterface, R
 from swarmlet.control.leader_only import LeaderAgents, not_leader, while_leading
 from swarmlet.control.logs import LogSource, read_logs
-from swarmlet.control.resources import volume_calls, volume_moves
+from swarmlet.control.operations import volume_calls, volume_moves
+from swarmlet.control.operations.backups import Backups, export_dump, list_snapshots
+from swarmlet.control.operations.pushed_images import ImageTransfers, list_images
+from swarmlet.control.operations.restic import Restic
+from swarmlet.control.operations.runs import Runs
+from swarmlet.control.operations.volume_restores import Restores
 from swarmlet.control.resources.access import AccessTokens
-from swarmlet.control.resources.backups import Backups, export_dump, list_snapshots
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.images import Images
 from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.previews import Previews
-from swarmlet.control.resources.pushed_images import ImageTransfers, list_images
-from swarmlet.control.resources.restic import Restic
 from swarmlet.control.resources.revisions import Revisions
 from swarmlet.control.resources.route_certificates import RouteCertificates
 from swarmlet.control.resources.routes import Routes
-from swarmlet.control.resources.runs import Runs
 from swarmlet.control.resources.secrets_configs import Payloads
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
-from swarmlet.control.resources.volume_restores import Restores
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
 from swarmlet.control.usage_history import usage_history

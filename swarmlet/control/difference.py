@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
-from swarmlet.api.routes.spec import route_name
+from swarmlet.rules.routes.spec import route_name
 from swarmlet.util.quantities import format_duration
 
 _ITEM_KEYS: Final = ("SecretName", "ConfigName", "TargetPort", "Target", "PathInContainer", "Name")

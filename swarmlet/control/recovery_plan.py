@@ -15,12 +15,12 @@ from datetime import datetime
 from itertools import cycle
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.ids import new_id
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.rules.constraints import parse_constraints
+from swarmlet.rules.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import claim_of, claimable_keys, placement_of

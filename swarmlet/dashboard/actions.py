@@ -20,7 +20,6 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.losses import describe_loss
 from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.resources.access import require_operator
@@ -29,6 +28,7 @@ from swarmlet.dashboard.dependencies import until_ended
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
+from swarmlet.rules.losses import describe_loss
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.rollback import plan_rollback, rollback_target
 

@@ -14,12 +14,12 @@ from swarmlet.dashboard import actions, cookies, details, shell, stacks, webhook
 from swarmlet.dashboard.assets import Asset, Assets
 from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.failover import other_pages
-from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.handoff_tokens import PASS_LENGTH_MAX
 from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, WEBHOOKS, Handler, guard, sign
 from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, AppState, body_of, text_in
 from swarmlet.dashboard.usage.plots import Plots
 from swarmlet.dashboard.usage.poller import UsagePoller
+from swarmlet.monitoring.feed import Feed
 
 _FOR_GOOD: Final = "public, max-age=31536000, immutable"
 

@@ -10,14 +10,14 @@ from functools import partial
 from typing import Any, Final, Self
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.revision import Revision, is_unseen
 from swarmlet.control.interface import ControlInterface
-from swarmlet.dashboard.problems import health_of
-from swarmlet.dashboard.rows import service_row, task_row
 from swarmlet.manager.orchestrator.tasks import takes_tasks
+from swarmlet.monitoring.problems.detection import health_of
+from swarmlet.monitoring.rows import service_row, task_row
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.revision import Revision, is_unseen
 from swarmlet.util.task_set import cancel
 
 WAIT_TIMEOUT_SECONDS: Final = 120.0

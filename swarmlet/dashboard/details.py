@@ -16,7 +16,6 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unauthenticated
-from swarmlet.api.routes.spec import route_name
 from swarmlet.ca.certificate_state import state_of
 from swarmlet.control.difference import Difference
 from swarmlet.control.frontend import followed_logs, send_request
@@ -25,8 +24,9 @@ from swarmlet.control.revision_changes import changes_between, history_of
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.request_context import PARTS, access_of, control_of
-from swarmlet.dashboard.rows import ROWS
 from swarmlet.dashboard.websocket import logs_request
+from swarmlet.monitoring.rows import ROWS
+from swarmlet.rules.routes.spec import route_name
 
 _HIDDEN: Final = "(shown to operators)"
 _DRIVERS: Final = ("DriverConfig", "LogDriver")

@@ -16,10 +16,10 @@ from swarmlet.control.resources.access import PermittedControl, author_of, requi
 from swarmlet.dashboard.assets import Assets
 from swarmlet.dashboard.auth import REFUSED, Authenticator
 from swarmlet.dashboard.cookies import credential_of
-from swarmlet.dashboard.feed import Feed
 from swarmlet.dashboard.usage.plots import Plots
 from swarmlet.dashboard.usage.poller import UsagePoller
 from swarmlet.dashboard.worker import Worker
+from swarmlet.monitoring.feed import Feed
 from swarmlet.util.task_set import TaskSet
 
 BODY_BYTES_MAX: Final = 2 * 1024 * 1024

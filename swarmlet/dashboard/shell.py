@@ -14,7 +14,7 @@ from aiohttp import WSMsgType, web
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
 from swarmlet.dashboard.request_context import PARTS, access_of, control_of
-from swarmlet.dashboard.view_model import dumps
+from swarmlet.monitoring.view_model import dumps
 from swarmlet.util.task_set import cancel
 
 _SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash || exec sh")

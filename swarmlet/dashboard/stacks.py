@@ -11,7 +11,6 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.losses import describe_loss
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
@@ -20,8 +19,9 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard.dependencies import PageProgress
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
-from swarmlet.dashboard.rows import Row
 from swarmlet.dashboard.worker import Worker
+from swarmlet.monitoring.rows import Row
+from swarmlet.rules.losses import describe_loss
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import configs_in_use, plan_edit
 from swarmlet.stack.losses import losses_of_plan

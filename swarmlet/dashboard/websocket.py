@@ -28,8 +28,8 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl
 from swarmlet.dashboard.handoff_tokens import PASS_SECONDS
 from swarmlet.dashboard.request_context import PARTS, access_of, number_in, pass_of, text_in
-from swarmlet.dashboard.rows import Row, seconds
-from swarmlet.dashboard.view_model import dumps
+from swarmlet.monitoring.rows import Row, seconds
+from swarmlet.monitoring.view_model import dumps
 from swarmlet.util.task_set import cancel
 
 STREAMS_MAX: Final = 10_000

@@ -12,9 +12,9 @@ import tempfile
 from pathlib import Path
 
 from swarmlet.api.architectures import go_architecture
-from swarmlet.api.routes.router import DEFAULT_IMAGE
 from swarmlet.lab import containers, engines
 from swarmlet.lab.cluster import Lab
+from swarmlet.rules.routes.router import DEFAULT_IMAGE
 from swarmlet.runtime.engine_address import engine_url
 
 IMAGE = "swarmlet.invalid/traefik:3"

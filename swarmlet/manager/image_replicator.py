@@ -16,12 +16,12 @@ from typing import Any
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.disks import thresholds, used_percent
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.pushed_images import COPIES, is_pushed, platform_of, repository_of, stores_images
 from swarmlet.api.taskstate import is_desired
 from swarmlet.control.base import cooperatively
-from swarmlet.control.resources.pushed_images import ImageTransfers, candidates_for, holders_of
+from swarmlet.control.operations.pushed_images import ImageTransfers, candidates_for, holders_of
+from swarmlet.rules.disks import thresholds, used_percent
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.routes import router
-from swarmlet.api.routes.proxies import proxy_arguments
-from swarmlet.api.routes.traffic import traffic_arguments
 from swarmlet.control.resources.services import with_spec
 from swarmlet.manager.reconcile import Key, Plan
+from swarmlet.rules.routes import router
+from swarmlet.rules.routes.proxies import proxy_arguments
+from swarmlet.rules.routes.traffic import traffic_arguments
 from swarmlet.store.routes import changes_routes, router_service
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables

@@ -13,11 +13,11 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.api.project_files import folder_names
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.api.volumes import VolumeKey, is_moving, local_mounts, volume_names
 from swarmlet.manager.orchestrator.tasks import age_order, stop
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.volumes import VolumeKey, is_moving, local_mounts, volume_names
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.unnamed_volumes import keeps_unnamed, unadopted

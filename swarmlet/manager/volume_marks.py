@@ -15,9 +15,9 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.volumes import is_moving, reported_mark
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.resources.volume_calls import complete_call
+from swarmlet.control.operations.volume_calls import complete_call
+from swarmlet.rules.volumes import is_moving, reported_mark
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import can_mark, nodes_of_pending

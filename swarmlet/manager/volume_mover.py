@@ -19,12 +19,12 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.api.volumes import VolumeKey, is_moving
 from swarmlet.control.agents import AgentCaller, TransientError
-from swarmlet.control.resources.volume_calls import call_node, complete_call
+from swarmlet.control.operations.volume_calls import call_node, complete_call
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import stop
+from swarmlet.rules.volumes import VolumeKey, is_moving
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.volumes import can_mark, users_of, write_claim

@@ -12,8 +12,6 @@ from operator import attrgetter
 from swarmlet.api import networks, pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.port_targets import routed_ports, targets_in_task
-from swarmlet.api.routes.spec import target_in_endpoint
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, NameTable
 from swarmlet.network.ingress.isolation import TargetPort
 from swarmlet.network.overlay_spec import (
@@ -26,6 +24,8 @@ from swarmlet.network.overlay_spec import (
 from swarmlet.network.table import EndpointTable, ServiceReader
 from swarmlet.network.traffic import AtAddress
 from swarmlet.network.virtual_services import Address, VirtualService
+from swarmlet.rules.port_targets import routed_ports, targets_in_task
+from swarmlet.rules.routes.spec import target_in_endpoint
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import ipv6_address
+from swarmlet.rules.port_targets import ipv6_address
 
 T = TypeVar("T")
 

@@ -10,9 +10,9 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.api.copies import REMEDY
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.network.proxy.port_probes import is_here
+from swarmlet.rules.copies import REMEDY
 from swarmlet.transport.addresses import host_of
 from swarmlet.transport.dialer import Dialer
 from swarmlet.util.files import make_directory, replace_file

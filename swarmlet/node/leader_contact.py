@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.control.quorum_errors import CERTAIN_SECONDS
-from swarmlet.dashboard.notify.notifier import Outage
+from swarmlet.monitoring.notify.notifier import Outage
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store
 

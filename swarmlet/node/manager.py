@@ -38,7 +38,6 @@ from swarmlet.control.grpc import add_control_to_server, call, forwarded_author,
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.control.resources.webhooks import call_as_hook
-from swarmlet.dashboard.notify.notifier import Outage, run_notifier
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.backups.runner import BackupRunner
 from swarmlet.manager.certificates.issuer import default_dependencies, keep_certificates
@@ -60,6 +59,7 @@ from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.manager.supervisor import Job, supervise
 from swarmlet.manager.volume_marks import reconcile_marks
 from swarmlet.manager.volume_mover import run_moves
+from swarmlet.monitoring.notify.notifier import Outage, run_notifier
 from swarmlet.node.backup.state import sealed_state
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.copies import check_original

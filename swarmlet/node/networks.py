@@ -41,7 +41,7 @@ from swarmlet.util.task_set import TaskSet, cancel, run_to_completion
 
 if TYPE_CHECKING:
     from swarmlet.network.dataplane import KernelDataplane
-    from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
+    from swarmlet.runtime.docker.networks.standalone_containers import StandaloneNetworks
 
 DNS_FALLBACK_SECONDS = 10.0
 """The pause between checks that this daemon's DNS fallback runs, and no other.

@@ -24,7 +24,7 @@ from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.engine_address import engine_url, socket_path
 
 if TYPE_CHECKING:
-    from swarmlet.runtime.docker.cleanup import ImageCleanup
+    from swarmlet.runtime.docker.images.cleanup import ImageCleanup
 
 LAB_MARKERS = ("SWARMLET_LAB", "SWARMLET_LAB_NODE")
 """Environment variables by which a lab finds every process of a node."""

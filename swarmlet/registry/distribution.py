@@ -24,11 +24,11 @@ import requests
 import urllib3
 from requests.adapters import HTTPAdapter
 
-from swarmlet.api.enginesettings import EngineSettings
 from swarmlet.api.errors import innermost
 from swarmlet.registry.credentials import decode_stored
 from swarmlet.registry.endpoints import Endpoint, endpoints
 from swarmlet.registry.reference import ImageReference
+from swarmlet.util.enginesettings import EngineSettings
 from swarmlet.util.retry_after import parse_retry_after
 
 TIMEOUT_SECONDS: Final = 15.0

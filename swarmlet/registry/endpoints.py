@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmlet.api.enginesettings import DIRECTORY, EngineSettings
 from swarmlet.registry.reference import HUB
+from swarmlet.util.enginesettings import DIRECTORY, EngineSettings
 
 _HUB_HOST = "registry-1.docker.io"
 _MACHINE_ITSELF = ("127.0.0.0/8", "::1/128")

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.api.project_files import BYTECODE
+from swarmlet.rules.project_files import BYTECODE
 from swarmlet.runtime.folder_files import Folder
 
 KEPT_MAX = 20

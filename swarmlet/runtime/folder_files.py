@@ -25,7 +25,7 @@ from typing import BinaryIO, NamedTuple
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.api.project_files import BYTECODE, PLACEHOLDERS, UNPACKED_BYTES_MAX
+from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, UNPACKED_BYTES_MAX
 
 RECORD = ".swarmlet-files"
 CONFLICTS_MAX = 5

@@ -1,4 +1,4 @@
-"""Unpacks the archive of a project's files for one task. `api.project_files` describes it.
+"""Unpacks the archive of a project's files for one task. `rules.project_files` describes it.
 
 Anybody who may create configs can write such an archive, so it is not trusted: entries are only made in
 folders that the archive itself has made, and within limits.
@@ -14,7 +14,7 @@ import tarfile
 import zlib
 from pathlib import Path, PurePosixPath
 
-from swarmlet.api.project_files import ARCHIVE_ROOT, ENTRIES_MAX, UNPACKED_BYTES_MAX
+from swarmlet.rules.project_files import ARCHIVE_ROOT, ENTRIES_MAX, UNPACKED_BYTES_MAX
 
 _TAR_BYTES_MAX = UNPACKED_BYTES_MAX + ENTRIES_MAX * 4096
 """With the headers of the entries."""

@@ -22,9 +22,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.api.project_files import is_project_file
-from swarmlet.api.routes.router import CONFIG_DIRECTORY, is_router
 from swarmlet.api.tasktemplates import FUNCTIONS, expand_container_spec
+from swarmlet.rules.project_files import is_project_file
+from swarmlet.rules.routes.router import CONFIG_DIRECTORY, is_router
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.util.gotemplate.functions import Functions
 from swarmlet.util.gotemplate.template import Template, TemplateError

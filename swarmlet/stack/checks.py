@@ -12,8 +12,6 @@ from copy import deepcopy
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.routes.spec import password_secrets
-from swarmlet.api.writers import rollback_refusal
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
@@ -25,6 +23,8 @@ from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.routes import restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults
+from swarmlet.rules.routes.spec import password_secrets
+from swarmlet.rules.writers import rollback_refusal
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX

@@ -15,8 +15,8 @@ from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
-from swarmlet.api.routes.spec import in_order, route_name
 from swarmlet.control.revision_changes import is_same_revision
+from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.stack.edit import merged
 from swarmlet.stack.history import deployment_id
 from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale

@@ -14,11 +14,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.routes.spec import route_name
 from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
+from swarmlet.rules.routes.spec import route_name
 from swarmlet.stack.checks import check, refused_users
 from swarmlet.stack.references import Ids, refer_by_id, versions_of
 from swarmlet.stack.route_moves import RouteMove, plan_moves

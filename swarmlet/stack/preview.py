@@ -14,11 +14,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
+from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.plan import PayloadChange, Plan, is_paused

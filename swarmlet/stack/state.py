@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.routes.spec import password_secrets
 from swarmlet.compose.convert import Stack
+from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.tasks import has_failed_permanently
 

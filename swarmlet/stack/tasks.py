@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.departure import is_shutting_down
 from swarmlet.api.jobs import is_job, schedule_of
-from swarmlet.api.revision import Revision, has_gates, is_rotation, revision_digest
-from swarmlet.api.routes.router import availability_for
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.departure import is_shutting_down
+from swarmlet.rules.revision import Revision, has_gates, is_rotation, revision_digest
+from swarmlet.rules.routes.router import availability_for
 
 Slot = tuple[int, str]
 """The number of a replica, or the node of a global service's task."""

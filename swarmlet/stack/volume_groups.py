@@ -10,11 +10,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
-from swarmlet.api.project_files import is_folder
-from swarmlet.api.volumes import describe_volumes, local_mounts
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.volumes import describe_volumes, local_mounts
 
 
 def plan_claims(

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.backups.credentials import Credentials, parse_credentials
-from swarmlet.api.backups.jobs import CLUSTER_JOBS, BackupJob, cluster_job, job_with_key, service_id_of
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.rules.backups.credentials import Credentials, parse_credentials
+from swarmlet.rules.backups.jobs import CLUSTER_JOBS, BackupJob, cluster_job, job_with_key, service_id_of
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 

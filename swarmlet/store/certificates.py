@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
-from swarmlet.api.routes.spec import wildcard_of
+from swarmlet.rules.routes.spec import wildcard_of
 from swarmlet.store.tables import Tables
 
 

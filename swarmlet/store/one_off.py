@@ -9,12 +9,12 @@ from __future__ import annotations
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import place_of
-from swarmlet.api.volumes import volume_names
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.volumes import volume_names
 from swarmlet.store.tables import Tables, data_of
 from swarmlet.store.volumes import claimable_keys, claimed_keys, is_pinned, is_serving, placement_of
 

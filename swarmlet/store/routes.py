@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.routes.router import ROUTER_NAME
-from swarmlet.api.routes.spec import route_name, target_ports, wildcard_of
+from swarmlet.rules.routes.router import ROUTER_NAME
+from swarmlet.rules.routes.spec import route_name, target_ports, wildcard_of
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
 

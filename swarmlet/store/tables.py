@@ -14,13 +14,13 @@ from google.protobuf.message import Message
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
-from swarmlet.api.project_files import is_folder
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
-from swarmlet.api.routes.spec import password_secrets, route_name
-from swarmlet.api.storage import is_data_path
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.volumes import has_mounts, is_moving, volume_names
 from swarmlet.registry.reference import followed_tag
+from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.routes.spec import password_secrets, route_name
+from swarmlet.rules.storage import is_data_path
+from swarmlet.rules.volumes import has_mounts, is_moving, volume_names
 from swarmlet.store.history import History
 
 StoredObject = (

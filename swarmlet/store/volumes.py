@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
-from swarmlet.api.project_files import folder_names, is_folder
-from swarmlet.api.storage import Storage, storages, unnamed_storages
 from swarmlet.api.taskstate import is_running
-from swarmlet.api.volumes import VolumeKey, has_mounts, reported_folder, reported_mark, volume_keys
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import folder_names, is_folder
+from swarmlet.rules.storage import Storage, storages, unnamed_storages
+from swarmlet.rules.volumes import VolumeKey, has_mounts, reported_folder, reported_mark, volume_keys
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 

@@ -17,7 +17,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
-from swarmlet.dashboard import auth, feed, websocket
+from swarmlet.dashboard import auth, websocket
+from swarmlet.monitoring import feed
 from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page
 from tests.browser.conftest import following
 from tests.builders import a_cluster, a_node, a_service, a_task

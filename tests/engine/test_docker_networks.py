@@ -5,7 +5,7 @@ import pytest
 
 from swarmlet.api import networks, pb
 from swarmlet.runtime.base import TaskRejected
-from swarmlet.runtime.docker.networks import NETWORK_LABEL
+from swarmlet.runtime.docker.networks.engine_networks import NETWORK_LABEL
 from tests.engine.daemons import Daemon, client, daemon, make_task, prepared, started, status_of
 
 pytestmark = pytest.mark.engine

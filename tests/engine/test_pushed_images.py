@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.pushed_images import HASH_LENGTH, PREFIX
-from swarmlet.cli.image_archive import SavedImage, write_archive
+from swarmlet.cli.images.archive import SavedImage, write_archive
 from swarmlet.runtime.base import TaskRejected
 from tests.engine.daemons import client, daemon, make_task
 from tests.engine.engine import IMAGE

@@ -14,7 +14,6 @@ from typing import ClassVar
 from google.protobuf.message import Message
 
 from swarmlet.api import docker_json, host_access, pb
-from swarmlet.api.constraints import node_matches, parse_constraints
 from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.ca import tokens
@@ -24,6 +23,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.format_template import Template
 from swarmlet.network.proxy.tcp import REPLAY_BYTES_MAX, is_replayable
 from swarmlet.registry.reference import ImageReference
+from swarmlet.rules.constraints import node_matches, parse_constraints
 from swarmlet.transport.addresses import join_address, split_address
 from tests.builders import a_cluster, a_node, a_service, a_task
 from tests.fuzz.mutate import mutate_bytes, mutate_text

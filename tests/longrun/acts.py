@@ -30,6 +30,8 @@ RESTARTED = "worker2"
 BASE = "base:1"
 TIMEOUT_SECONDS = 300
 _INTERRUPT_SECONDS = 1.5
+_ROUTES = 100
+"""The most that a service may have."""
 
 _PROJECT = {
     "compose.yaml": """
@@ -127,14 +129,16 @@ class Acts:
 
     def _fill_certificates_and_events(self) -> None:
         """The swarm records two events of its own for each certificate, and keeps some unused ones."""
-        routes = (f"--route=filler{number}.test:80" for number in range(OWN_RECORDS_MAX // 2))
-        self._run("service create --detach --no-resolve-image --name filler --replicas 0", *routes, BASE)
+        names = [f"filler{number}" for number in range(OWN_RECORDS_MAX // 2 // _ROUTES)]
+        for name in names:
+            routes = (f"--route={name}-{number}.test:80" for number in range(_ROUTES))
+            self._run(f"service create --detach --no-resolve-image --name {name} --replicas 0", *routes, BASE)
 
         def valid() -> int:
             return self._run("certificate ls").count("valid until")
 
         self._commands.until(lambda: valid() == OWN_RECORDS_MAX // 2, "certificates", timeout=TIMEOUT_SECONDS)
-        self._run("service rm filler")
+        self._run("service rm", *names)
         self._commands.until(lambda: valid() == UNUSED_MAX, "unused certificates", timeout=TIMEOUT_SECONDS)
 
     def recent_pushes(self) -> int:

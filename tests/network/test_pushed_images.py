@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli import image_push
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.image_archive import write_archive
+from swarmlet.cli.images import push as image_push
+from swarmlet.cli.images.archive import write_archive
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.screen import Display
 from swarmlet.lab import cluster, hosts, processes, rootfs

@@ -15,8 +15,8 @@ import pytest
 
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.agent.router.default_certificate import default_certificate
-from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.lab.hostinit import Plan
+from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import site_server
 from tests.network.test_routes import NODES, running_site

@@ -11,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.mesh_clients import asking
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
-from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.lab import router_image
+from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.browser import chromium
 from tests.browser.conftest import visiting
 from tests.e2e.hostdaemons import restart_daemon

@@ -17,8 +17,8 @@ import pytest
 from benchmarks.mesh_clients import asking
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.lab import cluster, hosts
+from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.browser import chromium
 from tests.browser.conftest import visiting
 from tests.e2e.conftest import running_lab

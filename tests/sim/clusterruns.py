@@ -14,7 +14,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.revision import is_held_back, is_unseen
+from swarmlet.rules.revision import is_held_back, is_unseen
 from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.clusterworld import ZONES, ClusterWorld, run_in
 from tests.sim.engine import BAD_IMAGES

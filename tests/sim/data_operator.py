@@ -10,9 +10,9 @@ from typing import Any, cast
 from unittest import mock
 
 from swarmlet.api import pb
-from swarmlet.api.backups import layout
-from swarmlet.api.volumes import is_moving
-from swarmlet.control.resources.restic import Restic, ResticError
+from swarmlet.control.operations.restic import Restic, ResticError
+from swarmlet.rules.backups import layout
+from swarmlet.rules.volumes import is_moving
 from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT
 from tests.sim.restoredworld import Backup, RestoredWorld, back_up
 from tests.sim.schedule import Step

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from copy import deepcopy
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.jobs import is_job
+from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables, kind_of, slot_key
 from tests.sim.clusterworld import ClusterWorld

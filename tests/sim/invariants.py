@@ -15,9 +15,9 @@ from contextlib import ExitStack
 from functools import partial
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.constraints import node_matches
 from swarmlet.manager.dispatcher.draining import NODE_SECONDS
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
+from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Store
 from swarmlet.store.tables import kind_of, slot_key
 from swarmlet.store.verify import addresses_given_twice, overfull_slots, ports_given_twice

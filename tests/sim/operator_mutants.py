@@ -12,7 +12,8 @@ from unittest import mock
 from swarmlet.api import pb
 from swarmlet.cli.wait.convergence import Convergence
 from swarmlet.compose import convert
-from swarmlet.control.resources import runs, secrets_configs, services
+from swarmlet.control.operations import runs
+from swarmlet.control.resources import secrets_configs, services
 from swarmlet.manager import volume_mover
 from swarmlet.stack import preview
 from swarmlet.store import volumes

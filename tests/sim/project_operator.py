@@ -22,7 +22,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.cli.provision import remove, upgrade
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.remote import session
-from swarmlet.control.resources.restic import Restic
+from swarmlet.control.operations.restic import Restic
 from swarmlet.store.watch import Change
 from tests.sim import lockstep
 from tests.sim.clusterworld import ClusterWorld

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.revision import Revision, is_unseen
+from swarmlet.rules.revision import Revision, is_unseen
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.deployment_invariants import DeploymentChecker, key_of
 from tests.sim.final_checks import differences

@@ -13,7 +13,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound
-from swarmlet.api.volumes import volume_names
+from swarmlet.rules.volumes import volume_names
 from swarmlet.runtime.base import TaskRejected
 from tests.sim.engine import Engine
 from tests.simulated import Behaviour, _SimulatedTask

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from swarmlet.agent.router.config import CHALLENGE_PATH, THUMBPRINT_HEADER
 from swarmlet.agent.router.hooks import HookRelay
-from swarmlet.api.routes.traffic import HOOK_PATH
+from swarmlet.rules.routes.traffic import HOOK_PATH
 from swarmlet.transport.hooks import respond_to_hook
 
 # The token is sent back, so it must never be markup.

@@ -25,11 +25,11 @@ from swarmlet.agent.router.options import (
     traefik_name,
 )
 from swarmlet.api import pb
-from swarmlet.api.routes.older_nodes import is_guarded, real_routes
-from swarmlet.api.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
-from swarmlet.api.routes.spec import route_name, target_in_endpoint, wildcard_of
-from swarmlet.api.routes.traffic import HOOK_PATH
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.routes.older_nodes import is_guarded, real_routes
+from swarmlet.rules.routes.router import AGENT_ENTRY_POINT, CHALLENGE_PORT
+from swarmlet.rules.routes.spec import route_name, target_in_endpoint, wildcard_of
+from swarmlet.rules.routes.traffic import HOOK_PATH
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 THUMBPRINT_HEADER: Final = "Swarmlet-Thumbprint"

@@ -15,8 +15,8 @@ from pathlib import Path
 from swarmlet.agent.router.challenge import answering_challenges
 from swarmlet.agent.router.config import MARKER_STATUS
 from swarmlet.agent.router.hooks import HookRelay
-from swarmlet.api.routes.router import AGENT_PORT, CHALLENGE_PORT
 from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.rules.routes.router import AGENT_PORT, CHALLENGE_PORT
 
 _PROBE_SECONDS = 2.0
 _RESPONSE_BYTES_MAX = 64 << 20

@@ -24,10 +24,10 @@ from swarmlet.agent.router.user_headers import (
     user_headers,
 )
 from swarmlet.api import pb
-from swarmlet.api.routes.older_nodes import is_guarded, real_routes
-from swarmlet.api.routes.router import AGENT_ENTRY_POINT, AGENT_PORT
-from swarmlet.api.routes.spec import PATH_LENGTH_MAX, route_name
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.routes.older_nodes import is_guarded, real_routes
+from swarmlet.rules.routes.router import AGENT_ENTRY_POINT, AGENT_PORT
+from swarmlet.rules.routes.spec import PATH_LENGTH_MAX, route_name
 
 PRIORITY_STEP: Final = 4
 """Between the priorities of routes. A route also uses the three above its own, and the one below."""

@@ -21,10 +21,10 @@ from swarmlet.agent.router.options import Access, passwords_in
 from swarmlet.agent.router.traffic import RouteKey, RouteTraffic, route_traffic
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
-from swarmlet.api.routes.proxies import trusted_proxies_of
-from swarmlet.api.routes.router import is_router
-from swarmlet.api.routes.traffic import keeps_paths
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.routes.proxies import trusted_proxies_of
+from swarmlet.rules.routes.router import is_router
+from swarmlet.rules.routes.traffic import keeps_paths
 from swarmlet.runtime.base import TaskController, TaskFailed
 from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
 from swarmlet.util.files import replace_file

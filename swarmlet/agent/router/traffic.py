@@ -11,9 +11,9 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from swarmlet.agent.router.options import traefik_name
-from swarmlet.api.routes.spec import route_name
-from swarmlet.api.routes.traffic import RESPONSE_SECONDS
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.routes.spec import route_name
+from swarmlet.rules.routes.traffic import RESPONSE_SECONDS
 from swarmlet.util.histogram import Histogram
 
 _SAMPLE: Final = re.compile(

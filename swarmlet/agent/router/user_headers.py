@@ -13,7 +13,7 @@ from itertools import product
 from typing import Any, Final
 
 from swarmlet.api import pb
-from swarmlet.api.routes.router import AGENT_ENTRY_POINT
+from swarmlet.rules.routes.router import AGENT_ENTRY_POINT
 
 USER_HEADER: Final = "X-Forwarded-User"
 PASS_PATH: Final = "/pass"

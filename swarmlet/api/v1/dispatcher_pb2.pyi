@@ -612,12 +612,12 @@ class ServiceEndpoints(_message.Message):
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Route]:
         """Every node is told of a service that has some. Routers reach its tasks on the ingress network.
-        Routes with options are followed by a placeholder: see `api/routes/older_nodes.py`.
+        Routes with options are followed by a placeholder: see `rules/routes/older_nodes.py`.
         """
 
     @_builtins.property
     def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
-        """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `api/port_targets.py`."""
+        """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `rules/port_targets.py`."""
 
     def __init__(
         self,

@@ -21,8 +21,8 @@ from swarmlet.cli.requests import set_given, warn
 from swarmlet.util.quantities import format_size
 
 if TYPE_CHECKING:
-    from swarmlet.api.backups.jobs import BackupJob
     from swarmlet.cli.client import Client
+    from swarmlet.rules.backups.jobs import BackupJob
 
 POLL_SECONDS = 0.2
 KEEP_MAX = 100_000
@@ -61,8 +61,8 @@ def backup() -> None:
 @click.pass_obj
 def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snapshots: bool) -> None:
     """List backups and their state, or a service's snapshots"""
-    from swarmlet.api.backups.jobs import backup_jobs
     from swarmlet.api.wire import SCHEDULES_PAUSED
+    from swarmlet.rules.backups.jobs import backup_jobs
 
     client = options.connect()
     if args or snapshots:
@@ -149,7 +149,7 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
 
 
 def _warn_of_unsaved(client: Client) -> None:
-    from swarmlet.api.backups.coverage import unsaved_volumes, unsaved_warnings
+    from swarmlet.rules.backups.coverage import unsaved_volumes, unsaved_warnings
 
     unsaved = unsaved_volumes(client.find(pb.Service), client.find(pb.Volume), client.find(pb.Node))
     warn(unsaved_warnings(unsaved), "Warning: ")
@@ -157,7 +157,7 @@ def _warn_of_unsaved(client: Client) -> None:
 
 def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
     """The jobs with these keys, in the order in which they run."""
-    from swarmlet.api.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
+    from swarmlet.rules.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
 
     jobs = {
         key: job_with_key(client.get(pb.Service, service_id_of(key)), key)

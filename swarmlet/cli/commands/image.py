@@ -37,7 +37,7 @@ def push(options: GlobalOptions, args: tuple[str, ...], quiet: bool) -> None:
     Sends only the layers that they lack, and ends once three nodes have the image, or all if there are
     fewer. The last line is the name that services use for it; it changes with the image's content.
     """
-    from swarmlet.cli.image_push import push_local
+    from swarmlet.cli.images.push import push_local
     from swarmlet.cli.output.screen import display_for
 
     click.echo(push_local(options.connect(), args[0], display_for(quiet=quiet)).name)
@@ -52,7 +52,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
 
     An image without services is kept for a rollback, or was pushed recently.
     """
-    from swarmlet.cli.images import list_images, lost_images
+    from swarmlet.cli.images.resolve import list_images, lost_images
 
     listed = list_images(options.connect())
     if quiet:

@@ -37,9 +37,9 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     TASKS counts those that serve; a warning names tasks that do not listen on the route's port.
     Routes are added with "service create --route" and "service update --route-add".
     """
-    from swarmlet.api.routes.options import option_texts
-    from swarmlet.api.routes.spec import route_name
     from swarmlet.ca.certificate_state import state_of
+    from swarmlet.rules.routes.options import option_texts
+    from swarmlet.rules.routes.spec import route_name
 
     client = options.connect()
     response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import parse_constraints
-from swarmlet.api.storage import storages
 from swarmlet.api.taskstate import is_running
-from swarmlet.api.volumes import expected_node_id
 from swarmlet.cli.client import Client
 from swarmlet.cli.migration.plan import Plan
+from swarmlet.rules.constraints import parse_constraints
+from swarmlet.rules.storage import storages
+from swarmlet.rules.volumes import expected_node_id
 
 
 def conflicts(client: Client, plan: Plan, joined: Collection[str]) -> list[str]:

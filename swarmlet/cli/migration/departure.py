@@ -14,16 +14,16 @@ from functools import partial
 from urllib.parse import quote
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.docker_json import from_docker
-from swarmlet.api.storage import unnamed_storages
-from swarmlet.api.volumes import ANONYMOUS
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.migration.engine import Engine, EngineError, Json
 from swarmlet.cli.migration.plan import Plan, role_constraints
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, stop_service, stopped_state
 from swarmlet.cli.provision.host import Refused
 from swarmlet.cli.provision.waiting import wait_until
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.storage import unnamed_storages
+from swarmlet.rules.volumes import ANONYMOUS
 
 _TASK_LABEL = "com.docker.swarm.task.id"
 _SERVICE_LABEL = "com.docker.swarm.service.name"

@@ -12,7 +12,6 @@ from functools import partial
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import expected_node_id
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.migration import objects
@@ -23,6 +22,7 @@ from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, read_swarm
 from swarmlet.cli.requests import kind_of, warn
 from swarmlet.control.validation.holds import WAITS_FOR
+from swarmlet.rules.volumes import expected_node_id
 
 MANAGER_LABEL = "swarmlet.docker-manager"
 """The swarm's label with the [user@]host[:port] that it was imported from, until Docker's last host moves."""

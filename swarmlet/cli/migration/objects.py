@@ -15,7 +15,7 @@ from swarmlet.api.networkresource import read_resource
 from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, failures_of
-from swarmlet.cli.registry_auth import registry_auth
+from swarmlet.cli.images.registry_auth import registry_auth
 from swarmlet.cli.requests import kind_of, warn
 from swarmlet.control.validation.network_spec import fill_network_defaults, validate_network_spec
 from swarmlet.control.validation.secret_config_spec import validate_payload_spec

@@ -12,16 +12,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.jobs import is_job
-from swarmlet.api.storage import Storage, storages, unnamed_storages
-from swarmlet.api.volumes import SHARED, VolumeKey, is_local, local_mounts, volume_keys
 from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.engine import Json
 from swarmlet.cli.migration.secrets import why_unreadable
 from swarmlet.cli.migration.source import STOPPED_LABEL, DockerSwarm, hostname_of, stopped_state
 from swarmlet.control.validation.holds import DOCKER_NODE_LABEL, HOLD_LABEL, PIN
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.storage import Storage, storages, unnamed_storages
+from swarmlet.rules.volumes import SHARED, VolumeKey, is_local, local_mounts, volume_keys
 
 _NODE_ID = re.compile(r"\s*node\.id\s*([!=]=)\s*(\w+)\s*", re.IGNORECASE)
 _ID_TEMPLATE = re.compile(r"\.(Node|Service)\.ID\b")

@@ -10,16 +10,16 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
-from swarmlet.api.copies import describe_copies
 from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.networks import data_path_text
-from swarmlet.api.routes.options import option_texts
-from swarmlet.api.routes.spec import route_text
 from swarmlet.cli.output.formatting import pretty_word
 from swarmlet.cli.output.tasks import protocol_word
 from swarmlet.cli.values import format_bytes, format_duration, human_duration
+from swarmlet.rules.copies import describe_copies
+from swarmlet.rules.routes.options import option_texts
+from swarmlet.rules.routes.spec import route_text
 
 _NANO = 1_000_000_000
 

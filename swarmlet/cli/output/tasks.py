@@ -22,7 +22,7 @@ from swarmlet.cli.values import (
 )
 
 if TYPE_CHECKING:
-    from swarmlet.api.revision import Revision
+    from swarmlet.rules.revision import Revision
 
 _HEADERS = {
     "ID": "ID",
@@ -76,7 +76,7 @@ class Names(NamedTuple):
 
 def _revision(service: pb.Service, nodes: Mapping[str, pb.Node]) -> Revision:
     # Slow to import, and seldom needed.
-    from swarmlet.api.revision import Revision
+    from swarmlet.rules.revision import Revision
 
     return Revision(service, nodes.get)
 

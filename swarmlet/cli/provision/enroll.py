@@ -184,7 +184,7 @@ def add_nodes(
 
 def why_not_ready(node: pb.Node) -> str:
     """Returns why the node is not ready; empty if it is Ready, not restarting, and as a manager Reachable."""
-    from swarmlet.api.departure import describe_departure
+    from swarmlet.rules.departure import describe_departure
 
     name = node.description.hostname or node.id
     if node.status.state != pb.NODE_STATE_READY:

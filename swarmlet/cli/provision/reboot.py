@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.losses import describe_loss, loses_data
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.losses import losses_of_drain, refuse_data_loss
@@ -25,6 +24,7 @@ from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_noti
 from swarmlet.cli.provision.upgrade import announces_restarts
 from swarmlet.cli.remote.session import SshFailed
 from swarmlet.cli.requests import warn
+from swarmlet.rules.losses import describe_loss, loses_data
 
 _REBOOT_LABEL = "swarmlet.reboot"
 """From a node's turn to the end of the run: the time, and the id of the boot that is to end."""

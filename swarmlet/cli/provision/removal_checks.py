@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.taskstate import is_desired
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.losses import Warnings, losses_of, refuse_data_loss
+from swarmlet.rules.constraints import node_matches
 
 
 def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> None:

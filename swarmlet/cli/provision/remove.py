@@ -13,7 +13,6 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.losses import describe_loss, loses_data
 from swarmlet.api.taskstate import is_desired
 from swarmlet.cli import contexts
 from swarmlet.cli.client import Client
@@ -27,6 +26,7 @@ from swarmlet.cli.provision.rolling import why_not_empty
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.remote import session
 from swarmlet.cli.requests import warn
+from swarmlet.rules.losses import describe_loss, loses_data
 
 _COMMAND = "node rm --uninstall"
 _ELECTION_TIMEOUT_SECONDS = 90.0

@@ -11,15 +11,15 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from swarmlet.api import pb
-from swarmlet.api.backups.layout import TEMPORARY_SUFFIXES
-from swarmlet.api.departure import is_silent
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.volumes import describe_volumes, volume_argument
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.provision.host import Host, Refused
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
+from swarmlet.rules.backups.layout import TEMPORARY_SUFFIXES
+from swarmlet.rules.departure import is_silent
+from swarmlet.rules.volumes import describe_volumes, volume_argument
 
 _REPLACED_LABEL = "swarmlet.replaced"
 """On a node whose replacement has begun: the role that it had."""

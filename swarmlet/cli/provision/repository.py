@@ -11,8 +11,14 @@ from datetime import datetime
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.backups import layout
-from swarmlet.api.backups.credentials import (
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.provision.host import Host
+from swarmlet.cli.remote import session
+from swarmlet.control.validation.backups import validate_repository
+from swarmlet.node.backup import file_format
+from swarmlet.rules.backups import layout
+from swarmlet.rules.backups.credentials import (
     DIRECTORY,
     ENTRYPOINT,
     PASSPHRASE,
@@ -22,12 +28,6 @@ from swarmlet.api.backups.credentials import (
     parse_credentials,
     setup_line,
 )
-from swarmlet.api.errors import InvalidArgument
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.provision.host import Host
-from swarmlet.cli.remote import session
-from swarmlet.control.validation.backups import validate_repository
-from swarmlet.node.backup import file_format
 
 LIST_TIMEOUT_SECONDS = 120
 """restic itself repeats a failing request for 15 minutes."""

@@ -11,7 +11,6 @@ from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
-from swarmlet.api.routes.router import is_router
 from swarmlet.api.taskstate import is_occupying, is_running
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
@@ -20,6 +19,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.waiting import wait_until
+from swarmlet.rules.routes.router import is_router
 
 _BEGUN_LABEL = "swarmlet.restart"
 """On a node during its turn: the ids of the services that lacked tasks before, separated by commas."""

@@ -23,13 +23,13 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.modes import is_global
-from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.task_errors import describe_outcome, format_failures, reason_of, state_of, together
 from swarmlet.cli.values import short_id
 from swarmlet.cli.wait.global_nodes import exclusion_reason, why_none
 from swarmlet.cli.wait.timeout import WaitTimeout
+from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.routes.router import availability_for, why_no_routes
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.routes.router import availability_for, why_no_routes
 
 
 def exclusion_reason(service: pb.Service, node: pb.Node) -> str:

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.backups.coverage import inner_volumes
 from swarmlet.api.jobs import is_job, schedule_of
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.client import Client
@@ -36,6 +35,7 @@ from swarmlet.cli.wait.convergence import (
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left
 from swarmlet.cli.wait.urls import show_urls
+from swarmlet.rules.backups.coverage import inner_volumes
 
 BARS_MAX = 20
 """Services with more tasks than this get only the overall line."""

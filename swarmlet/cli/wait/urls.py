@@ -8,10 +8,10 @@ from datetime import UTC, datetime
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.routes.spec import route_name
 from swarmlet.ca.certificate_state import NO_ADDRESS, NO_PROVIDER, state_of
 from swarmlet.cli.client import Client
 from swarmlet.cli.requests import warn
+from swarmlet.rules.routes.spec import route_name
 
 
 def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> None:

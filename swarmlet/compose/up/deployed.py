@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
-from swarmlet.api.project_files import folder_names
 from swarmlet.compose.up.folders import has_packed_files
+from swarmlet.rules.project_files import folder_names
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Set
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.api.project_files import (
+from swarmlet.rules.project_files import (
     ARCHIVE_ROOT,
     BYTECODE,
     ENTRIES_MAX,

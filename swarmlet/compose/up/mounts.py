@@ -13,9 +13,6 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.api.project_files import COPIES_LABEL, DATA_LABEL, FOLDER_LABEL, PART_BYTES, PROJECT_BYTES_MAX
-from swarmlet.api.storage import is_data_path
-from swarmlet.api.volumes import is_local
 from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
@@ -24,6 +21,9 @@ from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.sources import LOCAL, Kind, Mount, Sources, may_create, slug
+from swarmlet.rules.project_files import COPIES_LABEL, DATA_LABEL, FOLDER_LABEL, PART_BYTES, PROJECT_BYTES_MAX
+from swarmlet.rules.storage import is_data_path
+from swarmlet.rules.volumes import is_local
 
 
 class Mounts:

@@ -13,14 +13,14 @@ from swarmlet.api import pb
 from swarmlet.api.architectures import kernel_architectures
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.host_access import parse_device, set_security_options
-from swarmlet.api.project_files import PART_BYTES, is_folder
-from swarmlet.api.volumes import written_volumes
-from swarmlet.api.writers import single_writer_refusal
 from swarmlet.compose.project import Project
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.schema import device_request
 from swarmlet.compose.up.sources import LOCAL, Mount
+from swarmlet.rules.project_files import PART_BYTES, is_folder
+from swarmlet.rules.volumes import written_volumes
+from swarmlet.rules.writers import single_writer_refusal
 from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"

@@ -9,8 +9,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb, taskstate
-from swarmlet.api.port_targets import routed_ports
 from swarmlet.control.base import cooperatively
+from swarmlet.rules.port_targets import routed_ports
 from swarmlet.store.tables import Tables
 
 NAMED_MAX = 3

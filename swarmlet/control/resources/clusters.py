@@ -8,10 +8,8 @@ from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
-from swarmlet.api.disks import validate_cleanup
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, ROUTE_TRAFFIC_LEVEL, require_feature
-from swarmlet.api.routes.router import DEFAULT_IMAGE, why_no_routes
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
@@ -24,6 +22,8 @@ from swarmlet.control.validation.route_options import check_proxies
 from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
 from swarmlet.registry.reference import have_same_registry
+from swarmlet.rules.disks import validate_cleanup
+from swarmlet.rules.routes.router import DEFAULT_IMAGE, why_no_routes
 from swarmlet.store.backups import queue_run
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables

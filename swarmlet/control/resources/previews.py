@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.losses import describe_loss
 from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.rules.losses import describe_loss
 from swarmlet.store.losses import losses
 from swarmlet.store.tables import Tables
 

@@ -8,9 +8,9 @@ from datetime import UTC
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import ROUTES_LEVEL, require_feature
-from swarmlet.api.routes.spec import wildcard_of
 from swarmlet.ca.route_certificates import check_signable, parse_certificate
 from swarmlet.control.base import ControlBase
+from swarmlet.rules.routes.spec import wildcard_of
 from swarmlet.store.certificates import certificate_for, forget_attempt
 from swarmlet.store.routes import routed_hosts
 from swarmlet.store.schedules import check_not_paused

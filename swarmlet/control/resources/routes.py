@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.features import PORT_CHECKS_LEVEL, ROUTE_OPTIONS_LEVEL
-from swarmlet.api.revision import Revision
-from swarmlet.api.routes.closed_ports import describe_closed
-from swarmlet.api.routes.router import why_no_routes
-from swarmlet.api.routes.spec import route_name, target_in_task
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.revision import Revision
+from swarmlet.rules.routes.closed_ports import describe_closed
+from swarmlet.rules.routes.router import why_no_routes
+from swarmlet.rules.routes.spec import route_name, target_in_task
 from swarmlet.store.certificates import certificate_for, hide_keys
 from swarmlet.store.routes import all_routes, login_problem, router_service
 from swarmlet.store.tables import Tables, volumes_of

@@ -17,8 +17,6 @@ from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, Inv
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.routes.passwords import read_passwords
-from swarmlet.api.secret_variables import variable_value
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_named
@@ -31,6 +29,8 @@ from swarmlet.control.validation.secret_config_spec import (
     validate_payload_spec,
     validate_templating,
 )
+from swarmlet.rules.routes.passwords import read_passwords
+from swarmlet.rules.secret_variables import variable_value
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
 

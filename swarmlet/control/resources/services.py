@@ -6,8 +6,6 @@ from copy import deepcopy
 from datetime import datetime
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.constraints import constraint_warnings
-from swarmlet.api.engineoptions import engine_warnings, volume_warnings
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import (
     DEFERRED_DATA_LEVEL,
@@ -21,18 +19,6 @@ from swarmlet.api.features import (
 )
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
-from swarmlet.api.port_targets import is_ipv6_only
-from swarmlet.api.project_files import folder_names, has_project_files
-from swarmlet.api.revision import (
-    is_held_back,
-    is_rotation,
-    is_unseen,
-    release,
-    revision_digest,
-    without_version_ids,
-)
-from swarmlet.api.secret_variables import has_secret_variables, variable_value
-from swarmlet.api.writers import rollback_refusal, single_writer_refusal
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name
@@ -60,6 +46,20 @@ from swarmlet.control.validation.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
+from swarmlet.rules.constraints import constraint_warnings
+from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
+from swarmlet.rules.port_targets import is_ipv6_only
+from swarmlet.rules.project_files import folder_names, has_project_files
+from swarmlet.rules.revision import (
+    is_held_back,
+    is_rotation,
+    is_unseen,
+    release,
+    revision_digest,
+    without_version_ids,
+)
+from swarmlet.rules.secret_variables import has_secret_variables, variable_value
+from swarmlet.rules.writers import rollback_refusal, single_writer_refusal
 from swarmlet.store.following import add_follow_status, note_replacement, note_rollback
 from swarmlet.store.losses import loss_warnings
 from swarmlet.store.store import Transaction

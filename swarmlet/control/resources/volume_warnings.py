@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.project_files import is_folder
-from swarmlet.api.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
-from swarmlet.api.writers import second_writer_warning
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
+from swarmlet.rules.writers import second_writer_warning
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
 

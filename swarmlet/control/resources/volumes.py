@@ -6,7 +6,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
-from swarmlet.api.volumes import (
+from swarmlet.control import filters
+from swarmlet.control.base import ControlBase, cooperatively
+from swarmlet.control.references import find_node
+from swarmlet.rules.volumes import (
     NAME,
     SHARED,
     VolumeKey,
@@ -15,9 +18,6 @@ from swarmlet.api.volumes import (
     is_moving,
     volume_names,
 )
-from swarmlet.control import filters
-from swarmlet.control.base import ControlBase, cooperatively
-from swarmlet.control.references import find_node
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (

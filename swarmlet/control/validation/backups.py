@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 
 from swarmlet.api import pb
-from swarmlet.api.backups.credentials import check_no_comments
-from swarmlet.api.backups.databases import DATABASES, dump_command, restore_command
-from swarmlet.api.backups.jobs import schedule_of
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import BACKUPS_LEVEL, DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.api.jobs import is_job, validate_schedule
-from swarmlet.api.volumes import local_mounts, written_volumes
 from swarmlet.registry.reference import is_image_reference
+from swarmlet.rules.backups.credentials import check_no_comments
+from swarmlet.rules.backups.databases import DATABASES, dump_command, restore_command
+from swarmlet.rules.backups.jobs import schedule_of
+from swarmlet.rules.volumes import local_mounts, written_volumes
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.tables import Tables
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.rules.constraints import parse_constraints
 from swarmlet.store.volumes import ignores_claims
 
 HOLD_LABEL = "swarmlet.hold"

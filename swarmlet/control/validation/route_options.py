@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
-from swarmlet.api.routes.older_nodes import is_guarded
-from swarmlet.api.routes.options import REDIRECT, canonical_ranges
-from swarmlet.api.routes.passwords import read_passwords
-from swarmlet.api.routes.spec import password_secrets, route_name, wildcard_of
+from swarmlet.rules.routes.older_nodes import is_guarded
+from swarmlet.rules.routes.options import REDIRECT, canonical_ranges
+from swarmlet.rules.routes.passwords import read_passwords
+from swarmlet.rules.routes.spec import password_secrets, route_name, wildcard_of
 from swarmlet.store.routes import all_routes, login_problem, route_for
 from swarmlet.store.tables import Tables
 

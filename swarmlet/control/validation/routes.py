@@ -7,15 +7,15 @@ from collections.abc import Collection
 from copy import deepcopy
 
 from swarmlet.api import networks, pb
-from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import DNS_CHALLENGE_LEVEL, ROUTE_TRAFFIC_LEVEL, ROUTES_LEVEL, require_feature
 from swarmlet.api.jobs import is_job
-from swarmlet.api.routes.router import ENTRY_POINTS, ROUTER_NAME
-from swarmlet.api.routes.spec import canonical_route, in_order, route_name
 from swarmlet.control.validation.route_options import check_options
 from swarmlet.registry.reference import is_image_reference
+from swarmlet.rules.constraints import parse_constraints
+from swarmlet.rules.routes.router import ENTRY_POINTS, ROUTER_NAME
+from swarmlet.rules.routes.spec import canonical_route, in_order, route_name
 from swarmlet.store.routes import route_conflict, router_service
 from swarmlet.store.tables import Tables
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_fact
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.modes import is_global
@@ -16,6 +15,7 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
 from swarmlet.registry.reference import ImageReference, is_image_reference
+from swarmlet.rules.constraints import node_fact
 from swarmlet.transport.addresses import is_ip_address
 
 HOSTNAME_BYTES_MAX = 64

@@ -13,15 +13,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import parse_constraints
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import is_job, schedule_of, validate_schedule
-from swarmlet.api.project_files import is_project_file
-from swarmlet.api.secret_variables import validate_secret_variables
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
 from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.routes import canonicalize_routes
 from swarmlet.registry.reference import is_image_reference
+from swarmlet.rules.constraints import parse_constraints
+from swarmlet.rules.project_files import is_project_file
+from swarmlet.rules.secret_variables import validate_secret_variables
 from swarmlet.transport.addresses import is_unspecified
 
 NAME_LENGTH_MAX = 63

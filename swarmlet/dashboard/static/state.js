@@ -1,7 +1,7 @@
 // What the page knows of the cluster, kept current by one connection to a manager.
 //
 // `all("service")` and its kin are to be read while a component renders, which then renders again when
-// something of the kind changes. Rows are as swarmlet/dashboard/rows.py makes them.
+// something of the kind changes. Rows are as swarmlet/monitoring/rows.py makes them.
 
 import { batch, signal } from "./vendor/preact.js";
 import { fetchWithKey, key } from "./key.js";

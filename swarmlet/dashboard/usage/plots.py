@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS, USAGE_STEP_SECONDS
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.frontend import Node
-from swarmlet.dashboard.rows import Row, seconds
+from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.util.task_set import cancel
 
 SHARED_SECONDS: Final = USAGE_STEP_SECONDS / 2

@@ -14,7 +14,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.frontend import Node
-from swarmlet.dashboard.shared_poller import SharedPoller
+from swarmlet.monitoring.shared_poller import SharedPoller
 
 _RETRY_SECONDS: Final = 2.0
 _OLD_SECONDS: Final = 10.0

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import routed_ports
 from swarmlet.manager.allocator import AllocationError
+from swarmlet.rules.port_targets import routed_ports
 
 DYNAMIC_PORTS = range(30000, 32768)
 

@@ -7,11 +7,11 @@ from datetime import datetime
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.backups.databases import dump_command
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_running
-from swarmlet.api.volumes import VolumeKey, is_moving, volume_keys
 from swarmlet.control.agents import TransientError
+from swarmlet.rules.backups.databases import dump_command
+from swarmlet.rules.volumes import VolumeKey, is_moving, volume_keys
 from swarmlet.store.one_off import one_off_task
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, is_serving, is_superseded

@@ -10,19 +10,19 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.backups import frames, layout
-from swarmlet.api.backups.databases import dump_command, in_shell
-from swarmlet.api.backups.jobs import DEFAULT_RETENTION
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
-from swarmlet.api.volumes import VolumeKey, volume_keys
 from swarmlet.control.agents import TransientError
+from swarmlet.control.operations.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
+from swarmlet.control.operations.volume_restores import Restores, written_keys
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
-from swarmlet.control.resources.volume_restores import Restores, written_keys
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
+from swarmlet.rules.backups import frames, layout
+from swarmlet.rules.backups.databases import dump_command, in_shell
+from swarmlet.rules.backups.jobs import DEFAULT_RETENTION
+from swarmlet.rules.volumes import VolumeKey, volume_keys
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change

@@ -13,7 +13,14 @@ from functools import partial
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import (
+from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
+from swarmlet.api.jobs import next_run
+from swarmlet.control.agents import TransientError
+from swarmlet.control.operations.restic import LOCKED, Restic, ResticError
+from swarmlet.control.operations.volume_restores import NoRoom, Restores
+from swarmlet.manager.backups.operations import Operations, Outcome, StateSource
+from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
+from swarmlet.rules.backups.jobs import (
     CHECK,
     PRUNE,
     REHEARSAL,
@@ -23,13 +30,6 @@ from swarmlet.api.backups.jobs import (
     rehearsal_job,
     service_id_of,
 )
-from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
-from swarmlet.api.jobs import next_run
-from swarmlet.control.agents import TransientError
-from swarmlet.control.resources.restic import LOCKED, Restic, ResticError
-from swarmlet.control.resources.volume_restores import NoRoom, Restores
-from swarmlet.manager.backups.operations import Operations, Outcome, StateSource
-from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused

@@ -1,4 +1,4 @@
-"""The controller that queues the runs of backup jobs when they are due. Keys: those of `api.backups.jobs`."""
+"""The controller that queues backup jobs when they are due. Keys: those of `rules.backups.jobs`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from copy import deepcopy
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import CLUSTER_JOBS, REHEARSAL, BackupJob, backup_jobs
 from swarmlet.api.jobs import next_run
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
 from swarmlet.manager.reconcile import Key, Plan, edit
+from swarmlet.rules.backups.jobs import CLUSTER_JOBS, REHEARSAL, BackupJob, backup_jobs
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction

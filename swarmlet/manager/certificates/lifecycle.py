@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTES_LEVEL
-from swarmlet.api.routes.spec import wildcard_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.rules.routes.spec import wildcard_of
 from swarmlet.store.certificates import certificate_for, coverage_of, forget_attempt
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Transaction

@@ -18,13 +18,13 @@ from datetime import UTC, datetime
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.departure import (
+from swarmlet.api.errors import NotFound, SwarmletError
+from swarmlet.rules.departure import (
     CERTIFICATE_EXPIRED,
     HEARTBEAT_FAILURE,
     NOT_RESTARTED,
     restart_grace_seconds,
 )
-from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.locks import Locks
 

@@ -12,11 +12,11 @@ from datetime import datetime, timedelta
 from math import ceil
 
 from swarmlet.api import pb
-from swarmlet.api.privileges import spec_refusal
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Key, Plan, edit
 from swarmlet.manager.usage import UsageCache, interval_of
+from swarmlet.rules.privileges import spec_refusal
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change

@@ -10,7 +10,6 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
-from swarmlet.api.revision import Revision, is_held_back
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.tasks import (
@@ -21,6 +20,7 @@ from swarmlet.manager.orchestrator.tasks import (
     node_fit_of,
     time_of,
 )
+from swarmlet.rules.revision import Revision, is_held_back
 from swarmlet.store.tables import Tables, data_of
 
 SETTLE = timedelta(seconds=2)

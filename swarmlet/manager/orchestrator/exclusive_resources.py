@@ -7,7 +7,7 @@ by the scheduler and the orchestrators; host ports and reservations concern the 
 from __future__ import annotations
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import LOCAL_DRIVERS
+from swarmlet.rules.volumes import LOCAL_DRIVERS
 from swarmlet.store.tables import volumes_of
 
 

@@ -11,7 +11,11 @@ from __future__ import annotations
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.revision import (
+from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.tasks import task_model, unchanged_service
+from swarmlet.manager.reconcile import edit
+from swarmlet.rules.revision import (
     IN_PROGRESS,
     Revision,
     has_gates,
@@ -20,10 +24,6 @@ from swarmlet.api.revision import (
     release,
     revision_digest,
 )
-from swarmlet.api.taskstate import is_desired_up, is_running
-from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.tasks import task_model, unchanged_service
-from swarmlet.manager.reconcile import edit
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 

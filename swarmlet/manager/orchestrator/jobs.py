@@ -14,7 +14,6 @@ from datetime import datetime
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.jobs import is_job, runs_of, schedule_of
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, is_given_up, sort_slot
@@ -24,6 +23,7 @@ from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, Servi
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, takes_tasks, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 

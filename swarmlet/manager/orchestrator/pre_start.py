@@ -13,8 +13,6 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.privileges import spec_refusal
-from swarmlet.api.revision import IN_PROGRESS
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.gate import pass_pre_start
@@ -23,6 +21,8 @@ from swarmlet.manager.orchestrator.rollout import NO_NODE_MAX, roll_back
 from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
 from swarmlet.registry.reference import ImageReference
+from swarmlet.rules.privileges import spec_refusal
+from swarmlet.rules.revision import IN_PROGRESS
 from swarmlet.store.authors import acting_as, current_author
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.tables import Tables

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.project_files import folder_names
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
@@ -25,6 +24,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import Plan
+from swarmlet.rules.project_files import folder_names
 from swarmlet.store.tables import data_of
 
 OVERLAP_MAX = timedelta(seconds=10)

@@ -17,11 +17,7 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.privileges import spec_refusal
-from swarmlet.api.revision import IN_PROGRESS
 from swarmlet.api.taskstate import is_desired, is_terminal
-from swarmlet.api.writers import rollback_refusal
 from swarmlet.control.resources.revisions import (
     network_names,
     rejoin_networks,
@@ -48,6 +44,10 @@ from swarmlet.manager.orchestrator.tasks import (
     was_assigned,
 )
 from swarmlet.manager.reconcile import Edit, Plan, edit
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.privileges import spec_refusal
+from swarmlet.rules.revision import IN_PROGRESS
+from swarmlet.rules.writers import rollback_refusal
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.following import note_rollback
 from swarmlet.store.losses.routes import opened_paths

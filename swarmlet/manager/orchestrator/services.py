@@ -13,9 +13,6 @@ from datetime import datetime
 from itertools import count, islice
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.revision import is_held_back, is_unseen
-from swarmlet.api.routes.router import availability_for, why_no_routes
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, is_given_up, sort_slot
@@ -25,6 +22,9 @@ from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.slot import fill, plan_slot
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, Plan
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.revision import is_held_back, is_unseen
+from swarmlet.rules.routes.router import availability_for, why_no_routes
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import Change
 

@@ -13,10 +13,8 @@ from copy import deepcopy
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import stopped_until
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.revision import Revision, is_held_back, is_unseen
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import exclusive_resources, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
@@ -33,6 +31,8 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.rules.backups.jobs import stopped_until
+from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import data_of, slot_key
 

@@ -13,14 +13,14 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import stopped_until
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.departure import is_shutting_down
-from swarmlet.api.routes.router import availability_for
 from swarmlet.api.taskstate import MISPLACED, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
+from swarmlet.rules.backups.jobs import stopped_until
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.departure import is_shutting_down
+from swarmlet.rules.routes.router import availability_for
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 

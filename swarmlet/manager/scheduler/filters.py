@@ -12,8 +12,6 @@ from dataclasses import dataclass
 
 from swarmlet.api import networks, pb
 from swarmlet.api.architectures import go_architecture
-from swarmlet.api.constraints import Constraint, parse_constraints
-from swarmlet.api.departure import describe_departure
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import (
@@ -23,14 +21,16 @@ from swarmlet.api.features import (
     PROJECT_FOLDERS_LEVEL,
     SECRET_VARIABLES_LEVEL,
 )
-from swarmlet.api.project_files import has_project_files, is_folder
 from swarmlet.api.pushed_images import is_pushed, stores_images
-from swarmlet.api.routes.router import is_router, why_no_routes
-from swarmlet.api.secret_variables import has_secret_variables
 from swarmlet.api.taskstate import BACKUP_SERVICE
-from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
+from swarmlet.rules.constraints import Constraint, parse_constraints
+from swarmlet.rules.departure import describe_departure
+from swarmlet.rules.project_files import has_project_files, is_folder
+from swarmlet.rules.routes.router import is_router, why_no_routes
+from swarmlet.rules.secret_variables import has_secret_variables
+from swarmlet.rules.volumes import local_mounts
 
 _WITHOUT_PLUGIN = {("Volume", ""), ("Volume", "local"), ("Log", ""), ("Log", "none")}
 _STANDINGS = {

@@ -6,11 +6,11 @@ Only data makes a task wait. `manager.volume_claims` claims a folder once a task
 from __future__ import annotations
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.project_files import folder_names, writable_copies
 from swarmlet.api.taskstate import is_desired_up
-from swarmlet.api.volumes import local_mounts
 from swarmlet.manager.orchestrator.tasks import age_order, takes_tasks
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import folder_names, writable_copies
+from swarmlet.rules.volumes import local_mounts
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import has_replicas, written_copies
 

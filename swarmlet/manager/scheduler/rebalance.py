@@ -16,8 +16,6 @@ from collections.abc import Generator, Iterable, Iterator
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_fact
-from swarmlet.api.revision import is_held_back, is_unseen
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.manager.orchestrator.context import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
@@ -25,6 +23,8 @@ from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.filters import Pipeline
 from swarmlet.manager.scheduler.node_set import NodeSet
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.rules.constraints import node_fact
+from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data

@@ -15,7 +15,6 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.api.volumes import VolumeKey, has_mounts, local_mounts, volume_names
 from swarmlet.api.wire import TASKS_HELD
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
@@ -30,6 +29,7 @@ from swarmlet.manager.scheduler.predecessors import (
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
+from swarmlet.rules.volumes import VolumeKey, has_mounts, local_mounts, volume_names
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted

@@ -15,10 +15,10 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_fact
-from swarmlet.api.volumes import volume_names
 from swarmlet.manager.scheduler.filters import Pipeline
 from swarmlet.manager.scheduler.node_set import NodeInfo, Reservation
+from swarmlet.rules.constraints import node_fact
+from swarmlet.rules.volumes import volume_names
 
 _ANY_NODE = pb.Node()
 

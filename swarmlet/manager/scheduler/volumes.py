@@ -10,11 +10,11 @@ from datetime import timedelta
 from functools import cached_property
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.project_files import folder_names
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.api.volumes import SHARED, VolumeKey, describe_mark, expected_node_id, is_moving
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.volumes import SHARED, VolumeKey, describe_mark, expected_node_id, is_moving
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (

@@ -16,8 +16,8 @@ from pathlib import Path
 import structlog
 from dnslib import RCODE
 
-from swarmlet.api.enginesettings import EngineSettings
 from swarmlet.transport.addresses import join_address
+from swarmlet.util.enginesettings import EngineSettings
 
 QUERIES_MAX = 256
 TRY_SECONDS = 2.0

@@ -24,7 +24,6 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.api.networks import IPV6_MTU_MIN
-from swarmlet.api.port_targets import ipv6_address
 from swarmlet.network.ingress.ipv6_returns import ipv6_of, settle_interface
 from swarmlet.network.ingress.ipv6_sockets import SocketNamespace, can_be_preserved
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE
@@ -37,6 +36,7 @@ from swarmlet.network.proxy.backends import Backend, PublishedPort, Route
 from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, refusal_of
 from swarmlet.network.proxy.server import Listeners, Place
 from swarmlet.network.table import EndpointTable, ServiceReader
+from swarmlet.rules.port_targets import ipv6_address
 
 _REFUSED_SECONDS = 1.0
 """How long a task that refused a datagram over IPv6 is not tried there: its kernel limits such refusals."""

@@ -16,7 +16,6 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.port_targets import is_ipv6_only, routed_ports
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forwards
 from swarmlet.network.ingress.ipv6_ports import Ipv6Ports
@@ -43,6 +42,7 @@ from swarmlet.network.proxy.port_probes import (
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable, ServiceReader
 from swarmlet.network.traffic import Traffic
+from swarmlet.rules.port_targets import is_ipv6_only, routed_ports
 
 NO_PLACE = "the node has no address on the ingress network yet"
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import is_ipv6_only
 from swarmlet.network.proxy.backends import ANYWHERE
+from swarmlet.rules.port_targets import is_ipv6_only
 
 _KINDS: Final = {
     pb.PORT_PROTOCOL_TCP: socket.SOCK_STREAM,

@@ -28,7 +28,6 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.port_targets import is_ipv6_only, routed_ports, with_targets
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forward, Forwards, HostRules, InnerRules, PortBackend
 from swarmlet.network.ingress.ipvs import IPVS
@@ -40,6 +39,7 @@ from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.traffic import Traffic, TrafficCount
 from swarmlet.network.virtual_services import BalancerFailed
+from swarmlet.rules.port_targets import is_ipv6_only, routed_ports, with_targets
 
 _HEADERS_BYTES = 40
 """IPv4's and TCP's, in front of every segment."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.pb import PortProtocol
-from swarmlet.api.port_targets import routed_ports, with_targets
+from swarmlet.rules.port_targets import routed_ports, with_targets
 
 ANYWHERE = "0.0.0.0"
 PENALTY_SECONDS = 3.0

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import routed_ports
 from swarmlet.network.proxy.backends import ANYWHERE
 from swarmlet.network.proxy.udp import datagram_socket
+from swarmlet.rules.port_targets import routed_ports
 
 PORTS_MAX = 500
 """In one report."""

@@ -25,11 +25,11 @@ from typing import Protocol
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.port_targets import ALL_IPV6, is_ipv6_only
 from swarmlet.network.proxy.backends import ANYWHERE, Backend, BackendPool, Dialer, PublishedPort, Route
 from swarmlet.network.proxy.port_probes import is_here, refusals
 from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
+from swarmlet.rules.port_targets import ALL_IPV6, is_ipv6_only
 
 RELAY_PORTS = range(23000, 24000)
 """Below the ports that the system assigns to outgoing connections."""

@@ -7,7 +7,6 @@ import time
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.backups.jobs import backup_jobs
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_desired, is_desired_up
 from swarmlet.ca.certificate_state import state_of
@@ -20,6 +19,7 @@ from swarmlet.node.manager import Manager
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics.catalogue import Samples
 from swarmlet.raft.node import RaftNode
+from swarmlet.rules.backups.jobs import backup_jobs
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 

@@ -26,7 +26,7 @@ class ConfigNetworks:
 
     async def create(self, request: pb.CreateNetworkRequest) -> pb.CreateNetworkResponse:
         async with self._engine() as engine:
-            from swarmlet.runtime.docker.config_networks import create_config_network
+            from swarmlet.runtime.docker.networks.config_networks import create_config_network
 
             return pb.CreateNetworkResponse(network_id=await create_config_network(engine, request.spec))
 
@@ -35,7 +35,7 @@ class ConfigNetworks:
         with suppress(TimeoutError):
             async with asyncio.timeout(LIST_TIMEOUT_SECONDS), self._engine() as engine:
                 from swarmlet.control.filters import network_filter
-                from swarmlet.runtime.docker.config_networks import list_config_networks
+                from swarmlet.runtime.docker.networks.config_networks import list_config_networks
 
                 passes = network_filter(request.filters)
                 response.networks.extend(filter(passes, await list_config_networks(engine)))
@@ -43,7 +43,7 @@ class ConfigNetworks:
 
     async def remove(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
         async with self._engine() as engine:
-            from swarmlet.runtime.docker.config_networks import remove_config_network
+            from swarmlet.runtime.docker.networks.config_networks import remove_config_network
 
             await remove_config_network(engine, request.network_id)
         return pb.RemoveNetworkResponse()

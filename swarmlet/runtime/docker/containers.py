@@ -19,18 +19,18 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.docker.api.engine import Engine
-from swarmlet.runtime.docker.cleanup import ImageCleanup
 from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
-from swarmlet.runtime.docker.disk import EngineDisk
-from swarmlet.runtime.docker.images import Images
+from swarmlet.runtime.docker.images.cleanup import ImageCleanup
+from swarmlet.runtime.docker.images.disk import EngineDisk
+from swarmlet.runtime.docker.images.pulls import Images
+from swarmlet.runtime.docker.images.pushed_images import PushedImages
 from swarmlet.runtime.docker.info import Confinement, confinement_of
-from swarmlet.runtime.docker.inventory import Inventory
 from swarmlet.runtime.docker.log_limit import LogLimit
-from swarmlet.runtime.docker.networks import EngineNetworks
-from swarmlet.runtime.docker.project_folders import ProjectFolders
-from swarmlet.runtime.docker.pushed_images import PushedImages
+from swarmlet.runtime.docker.networks.engine_networks import EngineNetworks
 from swarmlet.runtime.docker.socket import ApiSockets
-from swarmlet.runtime.docker.unnamed_volumes import UnnamedVolumes
+from swarmlet.runtime.docker.volumes.inventory import Inventory
+from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
+from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet
 

@@ -26,8 +26,8 @@ from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.config import OWNER_LABEL
 from swarmlet.runtime.docker.containers import Container, Containers
-from swarmlet.runtime.docker.networks import connect_container
-from swarmlet.runtime.docker.subnets import routed_subnets
+from swarmlet.runtime.docker.networks.engine_networks import connect_container
+from swarmlet.runtime.docker.networks.subnets import routed_subnets
 from swarmlet.util.task_set import TaskSet
 
 POLL_SECONDS: Final = 2.0

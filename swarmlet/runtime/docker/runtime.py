@@ -22,10 +22,10 @@ import structlog
 from docker import APIClient
 
 from swarmlet.api import networks, pb
-from swarmlet.api.engineoptions import newer_options
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.api.volumes import volume_names
+from swarmlet.rules.engineoptions import newer_options
+from swarmlet.rules.volumes import volume_names
 from swarmlet.runtime.base import (
     Execution,
     LogRecord,
@@ -48,21 +48,21 @@ from swarmlet.runtime.docker.config import (
     port_status,
     with_older_binds,
 )
-from swarmlet.runtime.docker.config_networks import config_names
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.errors import cause_first, without_passwords
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
-from swarmlet.runtime.docker.hosts_file import hidden
-from swarmlet.runtime.docker.images import lacks_image
+from swarmlet.runtime.docker.images.pulls import lacks_image
 from swarmlet.runtime.docker.info import described, managed_plugins, reported_by_engine
-from swarmlet.runtime.docker.networks import NetworkEndpoint, on_networks
+from swarmlet.runtime.docker.networks.config_networks import config_names
+from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on_networks
+from swarmlet.runtime.docker.networks.hosts_file import hidden
+from swarmlet.runtime.docker.networks.standalone_containers import StandaloneNetworks
+from swarmlet.runtime.docker.networks.subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker.recovery import NetworkRecovery
-from swarmlet.runtime.docker.standalone_containers import StandaloneNetworks
-from swarmlet.runtime.docker.subnets import described_subnets, routed_subnets
 from swarmlet.runtime.docker.support import why_unsupported
-from swarmlet.runtime.docker.transfers import Transfers
-from swarmlet.runtime.docker.unnamed_volumes import inside_project_files, reported, with_inherited
-from swarmlet.runtime.docker.volumes import other_writer, reconcile_volumes, reject_superseded
+from swarmlet.runtime.docker.volumes.checks import other_writer, reconcile_volumes, reject_superseded
+from swarmlet.runtime.docker.volumes.transfers import Transfers
+from swarmlet.runtime.docker.volumes.unnamed_volumes import inside_project_files, reported, with_inherited
 from swarmlet.util.task_set import first_of, run_to_completion
 
 T = TypeVar("T")

@@ -11,12 +11,12 @@ from typing import Any
 from docker import APIClient
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import ANONYMOUS
+from swarmlet.rules.volumes import ANONYMOUS
 from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
-from swarmlet.runtime.docker.volume_files import is_pinned
+from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
 
 async def container_usage(engine: Engine, container_id: str) -> Usage:

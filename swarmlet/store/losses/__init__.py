@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.api.losses import describe_loss
+from swarmlet.rules.losses import describe_loss
 from swarmlet.store.losses.nodes import of_nodes
 from swarmlet.store.losses.routes import opened_paths
 from swarmlet.store.losses.services import of_services

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
-from swarmlet.api.project_files import folder_names, writable_copies
-from swarmlet.api.storage import Storage, storages, unnamed_storages
 from swarmlet.api.taskstate import is_desired
-from swarmlet.api.volumes import (
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import folder_names, writable_copies
+from swarmlet.rules.storage import Storage, storages, unnamed_storages
+from swarmlet.rules.volumes import (
     VolumeKey,
     describe_volumes,
     inherits_unnamed,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.api.routes.older_nodes import is_guarded
-from swarmlet.api.routes.spec import route_name
+from swarmlet.rules.routes.older_nodes import is_guarded
+from swarmlet.rules.routes.spec import route_name
 from swarmlet.store.routes import all_routes, route_for
 from swarmlet.store.tables import Tables
 

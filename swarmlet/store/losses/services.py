@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.pushed_images import is_pushed
-from swarmlet.api.revision import Revision
-from swarmlet.api.storage import Storage, storages
-from swarmlet.api.volumes import describe_volumes, inherits_unnamed, written_names
-from swarmlet.api.writers import allows_writers, second_writer_warning
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.revision import Revision
+from swarmlet.rules.storage import Storage, storages
+from swarmlet.rules.volumes import describe_volumes, inherits_unnamed, written_names
+from swarmlet.rules.writers import allows_writers, second_writer_warning
 from swarmlet.store.losses.nodes import (
     NO_DATA,
     can_move,

@@ -8,9 +8,9 @@ import pytest
 from swarmlet.agent.router.config import CHALLENGE_PATH, traefik_config
 from swarmlet.agent.router.options import UNAVAILABLE, Access, passwords_in
 from swarmlet.api import pb
-from swarmlet.api.routes.older_nodes import with_placeholders
 from swarmlet.cli.commands.service.routes import parse_added
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.routes.older_nodes import with_placeholders
 
 ACCESS = Access({"users": "ada:{SHA}a\nbob:{SHA}b"}, ["192.0.2.1/32"])
 

@@ -19,11 +19,11 @@ import pytest
 from swarmlet.agent.router import options
 from swarmlet.agent.router.config import MARKER_STATUS, traefik_config
 from swarmlet.api import pb
-from swarmlet.api.routes.older_nodes import with_placeholders
-from swarmlet.api.routes.router import CONFIG_DIRECTORY
 from swarmlet.cli.commands.service.routes import parse_added
 from swarmlet.manager.router import router_spec
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.routes.older_nodes import with_placeholders
+from swarmlet.rules.routes.router import CONFIG_DIRECTORY
 from tests.engine.engine import EngineMissing
 from tests.freeport import free_port
 from tests.network import traefik

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import VolumeKey
 from swarmlet.api.wire import TASKS_HELD
 from swarmlet.control.recovery_plan import assign_hosts, recovery_transaction
+from swarmlet.rules.volumes import VolumeKey
 from tests.builders import (
     NOW,
     a_cluster,

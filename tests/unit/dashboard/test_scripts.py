@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from swarmlet import dashboard
-from swarmlet.dashboard.rows import node_row
+from swarmlet.monitoring.rows import node_row
 from tests.builders import a_node
 
 pytestmark = pytest.mark.skipif(shutil.which("node") is None, reason="needs node")

@@ -17,12 +17,12 @@ from itertools import combinations
 from typing import Any, Self, TypeVar
 
 from swarmlet.api import networks, pb
-from swarmlet.api.constraints import node_matches
 from swarmlet.api.jobs import begin_run, is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running, is_terminal, is_to_run
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.reconcile import Controller, Edit, Key
 from swarmlet.manager.usage import UsageCache
+from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject, T, slot_key
 from swarmlet.store.watch import WatchOverflow

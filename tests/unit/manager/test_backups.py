@@ -8,20 +8,20 @@ from datetime import UTC, timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.backups.coverage import unsaved_volumes
-from swarmlet.api.backups.jobs import service_job
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
-from swarmlet.api.volumes import VolumeKey
 from swarmlet.control.agents import TransientError
-from swarmlet.control.resources.dump_loader import Loaded
-from swarmlet.control.resources.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
-from swarmlet.control.resources.volume_restores import NoRoom
-from swarmlet.dashboard.view_model import ViewModel
+from swarmlet.control.operations.dump_loader import Loaded
+from swarmlet.control.operations.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
+from swarmlet.control.operations.volume_restores import NoRoom
 from swarmlet.manager.backups.copies import check_readable, copies_of
 from swarmlet.manager.backups.runner import REHEARSAL_PERIOD, RETRY_DELAY, BackupRunner
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.monitoring.view_model import ViewModel
+from swarmlet.rules.backups.coverage import unsaved_volumes
+from swarmlet.rules.backups.jobs import service_job
+from swarmlet.rules.volumes import VolumeKey
 from swarmlet.store.backups import editing_status
 from swarmlet.store.tables import wrap
 from swarmlet.util.task_set import cancel

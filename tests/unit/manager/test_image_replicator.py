@@ -9,8 +9,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.api.features import PUSHED_IMAGES_LEVEL
 from swarmlet.api.pushed_images import pushed_name
-from swarmlet.control.resources import pushed_images
-from swarmlet.control.resources.pushed_images import ImageTransfers, holders_of
+from swarmlet.control.operations import pushed_images
+from swarmlet.control.operations.pushed_images import ImageTransfers, holders_of
 from swarmlet.manager import image_replicator
 from swarmlet.manager.image_replicator import ImageReplicator
 from tests.builders import NOW, a_cluster, a_node, a_service, a_task

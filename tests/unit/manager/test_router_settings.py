@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.routes.router import ROUTER_NAME
+from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.builders import a_service
 from tests.unit.manager.test_router import a_host, set_routes
 from tests.unit.stack.swarm import Swarm

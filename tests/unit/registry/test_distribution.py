@@ -13,10 +13,10 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from swarmlet.api import enginesettings
 from swarmlet.registry.distribution import DOCUMENT_BYTES_MAX, NOBODY, Credentials, RegistryError, look_up
 from swarmlet.registry.endpoints import Endpoint
 from swarmlet.registry.reference import ImageReference
+from swarmlet.util import enginesettings
 from tests.unit.registry.server import Answer, answering, authority
 
 LIST = json.dumps(

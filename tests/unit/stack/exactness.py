@@ -23,12 +23,12 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.api.routes.router import ROUTER_NAME
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.compose.convert import Stack, convert
 from swarmlet.compose.output import write
 from swarmlet.compose.project import Source, read
 from swarmlet.compose.validation import validate
+from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.stack.preview import NEW_VERSION, Change
 from tests.builders import GIB, a_config, a_network, a_node, a_secret
 from tests.unit.stack.edits import edit

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.routes.spec import parse_route, target_in_task
+from swarmlet.rules.routes.spec import parse_route, target_in_task
 from swarmlet.stack.deployment import Deployment
 from swarmlet.store.routes import all_routes
 from tests.unit.compose.projects import a_stack

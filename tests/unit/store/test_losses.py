@@ -6,9 +6,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.project_files import FOLDER_LABEL
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.control.frontend import send_request
+from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses
 from swarmlet.stack.rollback import rollback_target
 from swarmlet.store.losses import loss_warnings

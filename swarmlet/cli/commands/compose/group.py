@@ -134,7 +134,7 @@ def build(
     options: GlobalOptions, /, args: tuple[str, ...], push: bool, quiet: bool, **switches: bool
 ) -> None:
     """Build the images of services for the nodes' platforms, and change no service"""
-    from swarmlet.cli.build import build_images
+    from swarmlet.cli.images.build import build_images
     from swarmlet.compose.convert import Stack
     from swarmlet.compose.up.translation import with_builds
 

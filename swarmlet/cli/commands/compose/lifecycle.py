@@ -12,17 +12,17 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.jobs import is_job
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.project_files import folder_names
-from swarmlet.api.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.commands.stack.remove import remove_stacks
 from swarmlet.cli.errors import CliError, fail_with, failures_of
-from swarmlet.cli.images import put_images
+from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.requests import stack_filter
 from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.stack.history import plan_specs, read_histories
 
 

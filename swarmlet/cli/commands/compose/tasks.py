@@ -12,9 +12,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, require_feature
-from swarmlet.api.storage import storages
 from swarmlet.api.taskstate import is_running, is_terminal
-from swarmlet.api.writers import allows_writers
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.service.exec import ENTRYPOINT, FLAGS, Connection, exec_spec, run_request
@@ -26,6 +24,8 @@ from swarmlet.cli.losses import ALLOW_FLAG, allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import parse_uint
+from swarmlet.rules.storage import storages
+from swarmlet.rules.writers import allows_writers
 
 # Both get the source and the destination, and run in the task or here. Only the source's name is unpacked.
 _PACK = 'cd -- "$(dirname -- "$1")" && tar cf - "./$(basename -- "$1")"'

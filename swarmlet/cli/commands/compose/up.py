@@ -11,7 +11,6 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
-from swarmlet.api.routes.spec import password_secrets
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
@@ -23,6 +22,7 @@ from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import conflict_warnings, find_deployed
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import translate, with_builds
+from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.volume_groups import plan_claims

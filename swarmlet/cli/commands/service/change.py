@@ -43,7 +43,7 @@ _complete = names("services")
 def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     from swarmlet.cli.commands.service.routes import require_options_level
     from swarmlet.cli.commands.service.spec import build_spec
-    from swarmlet.cli.images import Lookup, resolve
+    from swarmlet.cli.images.resolve import Lookup, resolve
 
     image, *command = args
     if command and command[0].startswith("--") and command[0].partition("=")[0] in flag_names():
@@ -158,7 +158,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     resolve_files(client, given["secret_add"], given["config_add"])
     warnings: Iterable[str] = ()
     if (image := given["image"]) is not None:
-        from swarmlet.cli.images import Lookup, resolve
+        from swarmlet.cli.images.resolve import Lookup, resolve
 
         lookup = Lookup(image, _credentials(image, given), client.get(pb.Service, args[0]))
         resolve(client, lookup, send_request=not given["no_resolve_image"])
@@ -298,7 +298,7 @@ def _credentials(image: str, given: Mapping[str, Any]) -> bytes:
     """The credentials for the image's registry, if the nodes should get them."""
     if not given["with_registry_auth"]:
         return b""
-    from swarmlet.cli.registry_auth import registry_auth
+    from swarmlet.cli.images.registry_auth import registry_auth
 
     return registry_auth(image)
 

@@ -18,7 +18,6 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.api.writers import rerun_warning
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.service.flags import parse_env, parse_words
 from swarmlet.cli.errors import CliError
@@ -27,6 +26,7 @@ from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.framework.flags import together
 from swarmlet.cli.losses import Warnings
 from swarmlet.cli.options import GlobalOptions
+from swarmlet.rules.writers import rerun_warning
 
 _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"

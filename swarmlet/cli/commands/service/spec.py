@@ -15,11 +15,11 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS, UPDATE_MONITOR_NS
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import is_job, job_of
-from swarmlet.api.privileges import capabilities
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import set_given, warn
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.privileges import capabilities
 from swarmlet.util.textfile import decode
 
 AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.jobs import is_job, job_of
 from swarmlet.api.ports import parse_port
-from swarmlet.api.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.commands.service.routes import update_routes
 from swarmlet.cli.commands.service.spec import (
@@ -35,6 +34,7 @@ from swarmlet.cli.commands.service.spec import (
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.tasks import host_port
 from swarmlet.cli.requests import set_given
+from swarmlet.rules.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
 _MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")

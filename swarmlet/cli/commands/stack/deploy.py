@@ -12,12 +12,12 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli.build import build_images
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.images import put_images
+from swarmlet.cli.images.build import build_images
+from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.output.screen import display_for
 from swarmlet.cli.output.terminal import one_line

@@ -446,7 +446,7 @@ def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
 def _router_login(given: dict[str, Any]) -> bytes:
     if not given["with_registry_auth"]:
         return b""
-    from swarmlet.cli.registry_auth import registry_auth
+    from swarmlet.cli.images.registry_auth import registry_auth
 
     if not (image := given["router_image"]):
         raise CliError("--with-registry-auth needs --router-image")

@@ -17,14 +17,12 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.backups.databases import dump_command
-from swarmlet.api.volumes import SHARED, is_moving, volume_argument, volume_names, written_volumes
 from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
 from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
-from swarmlet.cli.images import list_images, lost_images
+from swarmlet.cli.images.resolve import list_images, lost_images
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision import enroll
 from swarmlet.cli.provision.host import Host, Refused
@@ -32,6 +30,8 @@ from swarmlet.cli.provision.repository import Repository
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
 from swarmlet.cli.wait.stalled import not_running
+from swarmlet.rules.backups.databases import dump_command
+from swarmlet.rules.volumes import SHARED, is_moving, volume_argument, volume_names, written_volumes
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.disks import used_percent
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, DaemonError, fail_with
 from swarmlet.cli.framework.command import BoolFlag, Command
@@ -19,6 +18,7 @@ from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.output.pretty import ago
 from swarmlet.cli.requests import filters_of, hostnames
 from swarmlet.cli.values import ellipsis, format_size, natural_key, parse_moment, short_id
+from swarmlet.rules.disks import used_percent
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
 _HEADERS = {

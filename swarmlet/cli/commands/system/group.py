@@ -161,7 +161,7 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
 
 def _name_pushed_images(client: Client) -> None:
     from swarmlet.api.pushed_images import PUSH_AGAIN
-    from swarmlet.cli.images import list_images
+    from swarmlet.cli.images.resolve import list_images
 
     for each in list_images(client):
         if each.services:

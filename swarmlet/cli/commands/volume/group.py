@@ -84,8 +84,8 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
 
 def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     """Returns, by volume name, the state of its backup, or "none" if it needs one and has none."""
-    from swarmlet.api.backups.coverage import saved_volumes, unsaved_volumes
-    from swarmlet.api.backups.jobs import service_job
+    from swarmlet.rules.backups.coverage import saved_volumes, unsaved_volumes
+    from swarmlet.rules.backups.jobs import service_job
 
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, volumes, client.find(pb.Node))
@@ -122,7 +122,7 @@ def _services(found: pb.Volume) -> str:
 
 
 def _claim(found: pb.Volume) -> str:
-    from swarmlet.api.volumes import SHARED, is_moving
+    from swarmlet.rules.volumes import SHARED, is_moving
 
     if not found.HasField("claim"):
         return ""

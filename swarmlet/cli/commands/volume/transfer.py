@@ -186,7 +186,7 @@ def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout
 
 def follow_move(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:
     """Shows the move's progress; returns the claim once the move has ended."""
-    from swarmlet.api.volumes import is_moving
+    from swarmlet.rules.volumes import is_moving
 
     for response in client.stream(client.control.Watch, lambda: pb.WatchRequest(kinds=["volume_claim"])):
         for claim in (e.object.volume_claim for e in response.events if e.object.volume_claim.id == claim_id):

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
-from swarmlet.api.routes.older_nodes import task_routes, with_placeholders
-from swarmlet.api.routes.router import is_router
-from swarmlet.api.routes.spec import target_ports
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.manager.dispatcher.assignments import standalone_containers
+from swarmlet.rules.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
+from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
+from swarmlet.rules.routes.router import is_router
+from swarmlet.rules.routes.spec import target_ports
 from swarmlet.store.tables import Tables
 
 _HOSTNAME_TEMPLATE_MAX = 1024

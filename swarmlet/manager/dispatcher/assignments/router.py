@@ -12,8 +12,8 @@ from contextlib import suppress
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
-from swarmlet.api.routes.passwords import read_passwords
-from swarmlet.api.routes.router import is_router
+from swarmlet.rules.routes.passwords import read_passwords
+from swarmlet.rules.routes.router import is_router
 from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Store

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli import build
 from swarmlet.cli.commands.compose import tasks
+from swarmlet.cli.images import build
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_node
 from tests.unit.compose.up.projects import write
@@ -156,7 +156,7 @@ def test_pull_fails_if_a_tag_has_a_newer_image_and_changes_nothing(shop, monkeyp
     assert shop.run("compose", "pull").exit_code == 0
     shop.runtime = "docker"
     newer = lambda images: {image: PinnedImage(f"{image}@sha256:1") for image in images}  # noqa: E731
-    monkeypatch.setattr("swarmlet.cli.images.pin_all", newer)
+    monkeypatch.setattr("swarmlet.cli.images.resolve.pin_all", newer)
 
     result = shop.run("compose", "pull", "web")
 

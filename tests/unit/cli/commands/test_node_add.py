@@ -6,9 +6,9 @@ import threading
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.volumes import VolumeKey
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.provision import replace
+from swarmlet.rules.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
 from tests.unit.cli.provisioning import WORKER, Interrupted, Server
 

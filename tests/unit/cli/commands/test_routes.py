@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmlet.api.routes.spec import route_text
-from swarmlet.api.routes.traffic import traffic_arguments
 from swarmlet.compose.export import describe
+from swarmlet.rules.routes.spec import route_text
+from swarmlet.rules.routes.traffic import traffic_arguments
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster
 

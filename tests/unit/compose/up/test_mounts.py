@@ -8,9 +8,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.api.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.yaml_loader import ComposeError
+from swarmlet.rules.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
 from tests.unit.compose.up.projects import translated, write

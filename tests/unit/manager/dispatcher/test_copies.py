@@ -7,9 +7,10 @@ from functools import wraps
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.copies import describe_copies
 from swarmlet.api.errors import AlreadyExists, SwarmletError
-from swarmlet.dashboard import problems, rows
+from swarmlet.monitoring import rows
+from swarmlet.monitoring.problems import detection as problems
+from swarmlet.rules.copies import describe_copies
 from swarmlet.util.task_set import cancel
 from tests.builders import a_node, make_store
 from tests.sim.clock import run_virtually

@@ -2,9 +2,9 @@
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
-from swarmlet.api.routes.older_nodes import real_routes
-from swarmlet.api.routes.spec import parse_route, target_in_endpoint
 from swarmlet.manager.router import router_spec
+from swarmlet.rules.routes.older_nodes import real_routes
+from swarmlet.rules.routes.spec import parse_route, target_in_endpoint
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, an_overlay, leading
 

@@ -10,8 +10,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.dashboard.problems import opened_path_problem
-from swarmlet.dashboard.rows import service_row
+from swarmlet.monitoring.problems.detection import opened_path_problem
+from swarmlet.monitoring.rows import service_row
 from tests.builders import NOW, a_node, a_secret, a_service
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
 from tests.unit.manager.rollouts import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.constraints import node_matches, parse_constraints
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.rules.constraints import node_matches, parse_constraints
 from tests.builders import a_node
 
 

@@ -17,7 +17,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.cli.commands.stack import deploy as stack_deploy
 from swarmlet.cli.commands.stack import remove as stack_remove
-from swarmlet.cli.images import put_images
+from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.output.screen import Display, PlainDisplay, TerminalDisplay
 from swarmlet.control.logs import LogSubject
 from swarmlet.stack.deployment import Deployment

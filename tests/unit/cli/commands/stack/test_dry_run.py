@@ -8,8 +8,8 @@ import pytest
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.wire import TOO_OLD
-from swarmlet.cli import images
 from swarmlet.cli.commands.service import change
+from swarmlet.cli.images import resolve as images
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_node
 from tests.unit.cli.cluster import Cluster

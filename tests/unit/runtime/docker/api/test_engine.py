@@ -18,7 +18,6 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime.base import LogRecord, TaskFailed
 from swarmlet.runtime.docker import containers as docker_containers
-from swarmlet.runtime.docker import images as docker_images
 from swarmlet.runtime.docker.api import connection as docker_connection
 from swarmlet.runtime.docker.api import engine as docker_engine
 from swarmlet.runtime.docker.api.connection import (
@@ -30,6 +29,7 @@ from swarmlet.runtime.docker.api.connection import (
 from swarmlet.runtime.docker.api.engine import CALLS_MAX
 from swarmlet.runtime.docker.api.logs import LINE_BYTES_MAX, PART_BYTES
 from swarmlet.runtime.docker.execution import run_command
+from swarmlet.runtime.docker.images import pulls as docker_images
 from swarmlet.runtime.docker.runtime import DockerRuntime
 from swarmlet.runtime.engine_address import engine_url
 from tests.mockengine import MockEngine, Request, mock_engine

@@ -1,0 +1,126 @@
+"""Builds a stack's images with the user's own `docker build`, pushes them, and puts them into its specs.
+
+All images are built before the first is pushed, and all are pushed before any service changes.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from graphlib import CycleError, TopologicalSorter
+from typing import Any
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.images.archive import Variant
+from swarmlet.cli.images.push import node_platforms, push, run_docker, saved_image, spec_of, usable_variants
+from swarmlet.cli.images.resolve import pinned_push
+from swarmlet.cli.output.screen import display_for
+from swarmlet.compose import IMAGE_LABEL
+from swarmlet.compose.build import build_arguments, service_contexts
+from swarmlet.compose.convert import Stack
+from swarmlet.registry.reference import with_tag
+
+
+def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[str]:
+    """Builds the stack's images, and pushes them.
+
+    Returns the names of the services that got an image. Raises CliError. A dry run builds, since only that
+    tells whether a service would change, but pushes nothing.
+    """
+    platforms = node_platforms(client)
+    images = {key: with_tag(stack.images[key]) for key in stack.builds}
+    built: dict[str, list[Variant]] = {}
+    with ExitStack() as files:
+        for key in _build_order(stack.builds):
+            image = images[key]
+            if image in built:
+                continue
+            if given.get("no_build"):
+                built[image] = usable_variants(image, files.enter_context(saved_image(image)), platforms)
+                continue
+            built[image] = []
+            build = _with_images(key, stack)
+            for platform in _platforms_of(key, build, platforms):
+                _build(key, build, image, platform, quiet=given["quiet"])
+                saved = files.enter_context(saved_image(image))
+                built[image] += usable_variants(image, saved, [_without_variant(platform)])
+        specs = {image: spec_of(image, variants) for image, variants in built.items()}
+        if not given["dry_run"]:
+            for image, variants in built.items():
+                push(client, image, specs[image], variants, display_for(quiet=given["quiet"]))
+    return {spec.name for spec in stack.services.values() if _use_built(spec, specs)}
+
+
+def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Sorts the services so that each comes after those whose images are among its build contexts."""
+    needs = {
+        key: [each for each in service_contexts(build).values() if each in builds]
+        for key, build in builds.items()
+    }
+    try:
+        return list(TopologicalSorter(needs).static_order())
+    except CycleError as error:
+        raise CliError(f"these builds need each other: {' -> '.join(error.args[1])}") from None
+
+
+def _with_images(key: str, stack: Stack) -> Mapping[str, Any]:
+    """The service's build, with images in place of the contexts that name services."""
+    build = stack.builds[key]
+    contexts = dict(build.get("additional_contexts", {}))
+    for name, other in service_contexts(build).items():
+        if other not in stack.images:
+            raise CliError(f'the build of service {key} needs the undefined service "{other}"')
+        contexts[name] = f"docker-image://{stack.images[other]}"
+    return {**build, "additional_contexts": contexts}
+
+
+def _platforms_of(key: str, build: Mapping[str, Any], of_nodes: Sequence[str]) -> list[str]:
+    named = build.get("platforms") or of_nodes
+    usable = {_without_variant(each): each for each in named if _without_variant(each) in of_nodes}
+    if not usable:
+        raise CliError(
+            f"service {key} is built for {', '.join(named)}, but the nodes are {', '.join(of_nodes)}"
+        )
+    return list(usable.values())
+
+
+def _without_variant(platform: str) -> str:
+    """Strips a platform's variant: "linux/arm/v7" becomes "linux/arm"."""
+    return "/".join(platform.split("/")[:2])
+
+
+def _build(key: str, build: Mapping[str, Any], image: str, platform: str, *, quiet: bool) -> None:
+    """Builds one image. The output goes to standard error; with `quiet` only if it fails."""
+    if not quiet:
+        click.echo(f"Building {key} for {platform}", err=True)
+    # Another builder than the engine's own keeps its result to itself.
+    load = ["--load"] if os.environ.get("BUILDX_BUILDER") else []
+    done = run_docker(
+        ["build", *load, *build_arguments(build, image, platform)],
+        input=build.get("dockerfile_inline", "").encode(),
+        stdout=subprocess.PIPE if quiet else sys.stderr.fileno(),
+        stderr=subprocess.STDOUT if quiet else None,
+        env={**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"},
+    )
+    if done.returncode != 0:
+        click.echo((done.stdout or b"").decode(errors="replace"), err=True, nl=False)
+        raise CliError(f"the build of service {key} for {platform} failed; no service was changed")
+
+
+def _use_built(service: pb.ServiceSpec, specs: Mapping[str, pb.PushedImageSpec]) -> bool:
+    """Replaces the names of built images. Returns whether the service's own image is one."""
+    for step in service.pre_start.steps:
+        if step.image and with_tag(step.image) in specs:
+            step.image = specs[with_tag(step.image)].name
+    if (spec := specs.get(with_tag(service.labels[IMAGE_LABEL]))) is None:
+        return False
+    # The label stays, so that a deployment without a build keeps this image.
+    pinned_push(spec).apply_to(service.task_template)
+    return True

@@ -1,0 +1,184 @@
+"""Pushes an image of the user's own engine to the swarm, for `image push` and for builds.
+
+The image is read with the user's `docker`, so their context and DOCKER_HOST apply, and that engine needs no
+way to the swarm. It is saved to a temporary file first: its name and its layers are known only at the end.
+"""
+
+from __future__ import annotations
+
+import queue
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.pushed_images import platform_of, pushed_name, stores_images
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, DaemonError
+from swarmlet.cli.images.archive import SavedImage, Variant, layers_to_send, write_archive
+from swarmlet.cli.output.screen import Display
+from swarmlet.cli.requests import warn
+from swarmlet.registry.reference import ImageReference
+from swarmlet.transport.ttrpc.blocking import StatusCode
+from swarmlet.util.quantities import format_size
+
+_REPOSITORY_LENGTH_MAX = 128
+
+
+def push_local(client: Client, image: str, display: Display) -> pb.PushedImageSpec:
+    """Pushes the image's variants for the nodes' platforms. Raises CliError."""
+    platforms = node_platforms(client)
+    with saved_image(image) as saved:
+        variants = usable_variants(image, saved, platforms)
+        spec = spec_of(image, variants)
+        push(client, image, spec, variants, display)
+    return spec
+
+
+def node_platforms(client: Client) -> list[str]:
+    """The platforms of the nodes that take images, without those that only drained nodes have."""
+    nodes = [node for node in client.find(pb.Node) if stores_images(node)]
+    if not nodes:
+        raise CliError(
+            "no node can take an image: that needs a Docker Engine and this version of Swarmlet; "
+            'see "swarmlet node ls"'
+        )
+    working = [node for node in nodes if node.spec.availability != pb.NODE_AVAILABILITY_DRAIN]
+    return sorted({platform_of(node) for node in working or nodes})
+
+
+def run_docker(arguments: Sequence[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
+    """Runs the user's `docker`. Raises CliError if there is none."""
+    try:
+        return subprocess.run(["docker", *arguments], check=False, **options)
+    except OSError as error:
+        raise CliError(f"cannot run docker: {error.strerror}; install Docker on this machine") from None
+
+
+@contextmanager
+def saved_image(image: str) -> Iterator[SavedImage]:
+    """Yields the image as `docker save` wrote it to a temporary file. Raises CliError."""
+    try:
+        reference = ImageReference.parse(image)
+    except ValueError:
+        raise CliError(f'invalid image name "{image}": want NAME[:TAG]') from None
+    with tempfile.TemporaryFile() as file:
+        # Without a tag, it would save all tags of the name.
+        done = run_docker(["save", str(reference.with_tag())], stdout=file, stderr=subprocess.PIPE)
+        if done.returncode != 0:
+            reason = done.stderr.decode(errors="replace").strip()
+            if "no space left" in reason:
+                reason += f"; it is written to {tempfile.gettempdir()}, or where TMPDIR says"
+            raise CliError(f"cannot read image {image} from your Docker: {reason}")
+        file.seek(0)
+        yield SavedImage(image, file)
+
+
+def usable_variants(image: str, saved: SavedImage, platforms: Sequence[str]) -> list[Variant]:
+    """Warns of the platforms that the image lacks. Raises CliError if it lacks all."""
+    lacking = [platform for platform in platforms if platform not in saved.platforms]
+    if len(lacking) == len(platforms):
+        raise CliError(
+            f"image {image} is for {', '.join(saved.platforms) or 'no platform'}, but the nodes are "
+            f'{", ".join(platforms)}: build it with "docker build --platform {platforms[0]}"'
+        )
+    warn((f"image {image} is not for {each}: those nodes will not run it" for each in lacking), "WARNING: ")
+    return [saved.variant(platform) for platform in platforms if platform not in lacking]
+
+
+def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
+    """Returns the spec of a pushed image, named after the local one without its registry and tag."""
+    repository = ImageReference.parse(image).path.removeprefix("library/")
+    if len(repository) > _REPOSITORY_LENGTH_MAX:
+        raise CliError(f"the name of image {image} is longer than {_REPOSITORY_LENGTH_MAX} characters")
+    messages = [variant.to_message() for variant in variants]
+    return pb.PushedImageSpec(name=pushed_name(repository, messages), variants=messages)
+
+
+def push(
+    client: Client, label: str, spec: pb.PushedImageSpec, variants: Sequence[Variant], display: Display
+) -> None:
+    """Pushes each variant to its nodes; `label` names it in the progress. Raises CliError."""
+    try:
+        for variant in variants:
+            line = label if len(variants) == 1 else f"{label} ({variant.platform})"
+            upload = _Upload(client, spec, variant, display, line)
+            try:
+                upload.run(sends_all_layers=False)
+            except DaemonError as error:
+                if error.code is not StatusCode.FAILED_PRECONDITION or not upload.may_lack_layers:
+                    raise
+                # A node may have lost a layer since it answered.
+                upload.run(sends_all_layers=True)
+    except CliError as error:
+        raise CliError(f"cannot push image {label}: {error}") from None
+    finally:
+        display.close()
+
+
+@dataclass
+class _Upload:
+    client: Client
+    spec: pb.PushedImageSpec
+    variant: Variant
+    display: Display
+    line: str
+    sent_bytes: int = 0
+    may_lack_layers: bool = False
+    """Layers were left out, and no node has confirmed the image yet."""
+
+    def run(self, *, sends_all_layers: bool) -> None:
+        layers = self.variant.layers
+        first = pb.PushImageRequest(
+            spec=self.spec,
+            platform=self.variant.platform,
+            layers=pb.ImageLayers(diff_ids=[layer.diff_id for layer in layers]),
+            layer_bytes=[layer.size_bytes for layer in layers],
+            sends_all_layers=sends_all_layers,
+        )
+        wanted: queue.SimpleQueue[int] = queue.SimpleQueue()
+
+        def attempt() -> Iterator[pb.PushImageRequest]:
+            nonlocal wanted
+            wanted = queue.SimpleQueue()
+            return self._requests(first, wanted)
+
+        # Repeating it after a lost manager is safe: nodes that have the image ask for nothing.
+        self._responses = self.client.stream(self.client.control.PushImage, attempt)
+        self._failure = "the connection was lost"
+        for response in self._responses:
+            self.may_lack_layers = response.layers_present > 0
+            if response.HasField("layers_present"):
+                wanted.put(response.layers_present)
+            elif response.copying_to:
+                self.display.show(self.line, f"copying to {', '.join(response.copying_to)}")
+            elif response.stored_on:
+                sent = f"sent {format_size(self.sent_bytes, 3)}" if self.sent_bytes else "nothing to send"
+                self.display.show(self.line, f"{sent}; it is on {', '.join(response.stored_on)}")
+                return
+        raise CliError(self._failure)
+
+    def _requests(
+        self, first: pb.PushImageRequest, wanted: queue.SimpleQueue[int]
+    ) -> Iterator[pb.PushImageRequest]:
+        """Runs in a thread of its own."""
+        yield first
+        present = wanted.get()
+        total_bytes = sum(layer.size_bytes for layer in layers_to_send(self.variant, present))
+        done_bytes = 0.0
+        try:
+            for data, layer_bytes in write_archive(self.spec.name, self.variant, present):
+                done_bytes += layer_bytes
+                self.sent_bytes += len(data)
+                text = f"sending {format_size(int(done_bytes), 3)} of {format_size(total_bytes, 3)}"
+                self.display.show(self.line, text, share=done_bytes / max(1, total_bytes))
+                yield pb.PushImageRequest(data=data)
+        except (OSError, ValueError) as error:
+            # The file is closed if the call has failed meanwhile.
+            self._failure = f"cannot read its temporary file: {error}"
+            self._responses.cancel()
+        else:
+            self.display.show(self.line, "the nodes are loading it", share=1)

@@ -1,0 +1,209 @@
+"""Completes the names of images that users give, and pins them to the digests that registries have now.
+
+`resolve` is for single services, `put_images` for those of a stack. A lookup that a registry turns down is
+repeated with the service's stored login, by a manager, and then with the user's own, which is only sent to
+the swarm with --with-registry-auth.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed
+from swarmlet.cli.client import Client
+from swarmlet.cli.errors import CliError, DaemonError, fail_with
+from swarmlet.cli.images.registry_auth import registry_auth
+from swarmlet.cli.requests import warn
+from swarmlet.compose import IMAGE_LABEL
+from swarmlet.registry.logins import login_for
+from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
+from swarmlet.registry.reference import with_tag
+from swarmlet.transport.ttrpc.blocking import StatusCode
+
+
+@dataclass
+class Lookup:
+    """The lookup of one service's image."""
+
+    image: str
+    login: bytes = b""
+    """What the swarm is to get. Cleared if it would replace a stored login that works with one that fails."""
+    current: pb.Service | None = None
+    found: PinnedImage = PinnedImage("")  # noqa: RUF009 - frozen
+    warning: str = ""
+    """About credentials, although the image was found."""
+
+    @property
+    def warnings(self) -> list[str]:
+        return [self.warning] if self.warning else warnings_of([self.found])
+
+
+def resolve(client: Client, lookup: Lookup, *, send_request: bool) -> None:
+    """Completes the lookup. Raises CliError if the service cannot get the newest image of its tag."""
+    _resolve_all(client, [lookup], send_request=send_request)
+    if error := outdated_error(lookup.found, lookup.current):
+        raise CliError(f"{error}, or skip the lookup with --no-resolve-image")
+
+
+def put_images(
+    client: Client,
+    specs: Collection[pb.ServiceSpec],
+    existing: Mapping[str, pb.Service],
+    given: Mapping[str, Any],
+) -> None:
+    """Puts the services' images, and the credentials for them, into their specs.
+
+    Looks up each image as --resolve-image says, and warns of images that could not be pinned. Raises
+    CliError if a service would stay on its old digest for want of a login.
+    """
+    images = {spec.name: spec.labels[IMAGE_LABEL] for spec in specs}
+    with_auth = given["with_registry_auth"]
+    auths = {image: registry_auth(image) if with_auth else b"" for image in set(images.values())}
+    lookups = {name: Lookup(image, auths[image], existing.get(name)) for name, image in images.items()}
+    before = {name: _pinned_before(existing.get(name), image) for name, image in images.items()}
+    kept = {name: image for name, image in before.items() if image is not None}
+    when = given["resolve_image"]
+    requested = [lookup for name, lookup in lookups.items() if when == "always" or name not in kept]
+    _resolve_all(client, requested, send_request=when != "never")
+    errors = filter(None, (outdated_error(each.found, each.current) for each in requested))
+    fail_with([f"{error}, or keep the image with --resolve-image changed" for error in errors])
+    if when == "always":
+        # A registry that cannot be reached for a moment is no reason to replace tasks.
+        kept = {name: image for name, image in kept.items() if _is_missed(lookups[name].found, image)}
+        _report_kept(kept, {name: lookups[name].found.explanation for name in kept})
+    warn(warnings_of(lookup.found for name, lookup in lookups.items() if name not in kept))
+    warn(dict.fromkeys(each.warning for each in requested if each.warning))
+    for spec in specs:
+        (kept.get(spec.name) or lookups[spec.name].found).apply_to(spec.task_template)
+        spec.task_template.container_spec.pull_auth = lookups[spec.name].login
+
+
+def list_images(client: Client) -> Sequence[pb.ListedImage]:
+    """The pushed images; none on a daemon that is too old for them."""
+    try:
+        return client.read(client.control.ListImages, pb.ListImagesRequest()).images
+    except DaemonError as error:
+        if error.code is StatusCode.UNIMPLEMENTED:
+            return []
+        raise
+
+
+def pinned_push(spec: pb.PushedImageSpec) -> PinnedImage:
+    return PinnedImage(spec.name, placeable(each.platform.partition("/")[::2] for each in spec.variants))
+
+
+def lost_images(listed: Iterable[pb.ListedImage]) -> list[str]:
+    """A sentence for each pushed image that services need and no node has."""
+    return [
+        f"image {each.image.spec.name} of {', '.join(each.services)} is on no node that is up: {PUSH_AGAIN}"
+        for each in listed
+        if each.services and not each.hostnames
+    ]
+
+
+def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: bool) -> None:
+    """Resolves the images to digests and platforms.
+
+    Without `send_request`, and if no node runs containers, no registry is asked and nothing is pinned.
+    """
+    _resolve_pushed(client, [each for each in lookups if is_pushed(each.image)])
+    lookups = [each for each in lookups if not is_pushed(each.image)]
+    if not send_request or not _is_for_containers(client):
+        for lookup in lookups:
+            lookup.found = PinnedImage(with_tag(lookup.image))
+        return
+    pinned = pin_all({each.image: each.login for each in lookups})
+    for lookup in lookups:
+        lookup.found = pinned[lookup.image]
+    _retry_with_stored_logins(client, [each for each in lookups if each.found.may_need_login])
+    _retry_with_own_logins([each for each in lookups if each.found.may_need_login and not each.login])
+
+
+def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:
+    """Resolves pushed images, with their platforms, in the swarm.
+
+    Raises CliError for an image that it does not know.
+    """
+    if not lookups:
+        return
+    specs = {each.image.spec.name: each.image.spec for each in list_images(client)}
+    for lookup in lookups:
+        if lookup.image not in specs:
+            raise CliError(f'image {lookup.image} is not in the swarm, see "swarmlet image ls": {PUSH_AGAIN}')
+        lookup.found = pinned_push(specs[lookup.image])
+
+
+def _retry_with_stored_logins(client: Client, lookups: Collection[Lookup]) -> None:
+    by_id = {each.current.id: each for each in lookups if each.current is not None}
+    if not by_id:
+        return
+    request = pb.ResolveImagesRequest(images={key: each.image for key, each in by_id.items()})
+    try:
+        response = client.read(client.control.ResolveImages, request)
+    except DaemonError as error:
+        if error.code is StatusCode.UNIMPLEMENTED:
+            return
+        raise
+    for service_id, resolved in response.images.items():
+        lookup, found = by_id[service_id], PinnedImage.from_message(resolved)
+        if lookup.login and not found.reason:
+            lookup.login = b""
+            lookup.warning = (
+                f"the login of --with-registry-auth does not work ({lookup.found.reason}), so the stored one "
+                'stays: run "docker login"'
+            )
+        lookup.found = lookup.found.after_retry(found)
+
+
+def _retry_with_own_logins(lookups: Collection[Lookup]) -> None:
+    logins = {}
+    for image in {each.image for each in lookups}:
+        # The user has not asked for the login, so one that cannot be read is no error.
+        with suppress(FailedPrecondition):
+            logins[image] = login_for(image)
+    pinned = pin_all({image: login for image, login in logins.items() if login})
+    for lookup in lookups:
+        if (found := pinned.get(lookup.image)) is None:
+            continue
+        if lookup.found.is_denied and not found.reason:
+            lookup.warning = (
+                f"image {with_tag(lookup.image)} needs your login, which the nodes do not have: "
+                "add --with-registry-auth so that they can pull it"
+            )
+        lookup.found = lookup.found.after_retry(found)
+
+
+def _is_for_containers(client: Client) -> bool:
+    """Whether any node has an engine. This one may be a manager without tasks."""
+    is_here = client.read(client.local.Info, pb.SwarmInfoRequest()).runtime == "docker"
+    return is_here or any(node.description.engine.runtime == "docker" for node in client.find(pb.Node))
+
+
+def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) -> None:
+    """Says once for each reason which services keep their images."""
+    for reason in dict.fromkeys(reasons.values()):
+        names = [name for name, other in reasons.items() if other == reason]
+        if len(names) == 1:
+            click.echo(f"service {names[0]} keeps its image {kept[names[0]].name}: {reason}", err=True)
+        else:
+            click.echo(f"services {', '.join(names)} keep their images: {reason}", err=True)
+
+
+def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
+    """Whether `before` is the same image, pushed or with a digest, which the registry did not return now."""
+    return bool(found.reason) and (is_pushed(before.name) or f"{before.name}@".startswith(f"{found.name}@"))
+
+
+def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None:
+    """The image that the service runs, if the file still names the same one."""
+    if current is None or current.spec.labels.get(IMAGE_LABEL) != image:
+        return None
+    task = current.spec.task_template
+    return PinnedImage(task.container_spec.image, tuple(task.placement.platforms))

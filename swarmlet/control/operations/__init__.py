@@ -1,0 +1,4 @@
+"""Operations that need nodes and take time: one-off tasks, pushes, backups, restores and moves of volumes.
+
+`Control` offers them to users, and the leader's background jobs call them too.
+"""

@@ -1,0 +1,98 @@
+"""The commands of `backup`: queues runs for `manager.backups`, and reads the repository."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from datetime import UTC
+from functools import partial
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import DATABASE_BACKUPS_LEVEL, require_feature
+from swarmlet.control.base import ControlBase
+from swarmlet.control.operations.restic import Restic
+from swarmlet.control.references import find_named
+from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.rules.backups.jobs import CHECK, REHEARSAL, backup_jobs
+from swarmlet.rules.backups.layout import DUMP, dump_path, newest
+from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
+from swarmlet.store.schedules import check_not_paused
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import CHANGES_MAX, Transaction
+
+SERVICES_MAX = CHANGES_MAX - 1
+"""In one request."""
+
+
+class Backups(ControlBase):
+    async def start_backup(self, request: pb.StartBackupRequest) -> pb.StartBackupResponse:
+        view = self.store.view
+        if len(request.services) > SERVICES_MAX:
+            raise InvalidArgument(f"name at most {SERVICES_MAX} services, or none for all")
+        keys: list[str] = []
+
+        def queue(transaction: Transaction, batch: list[str]) -> None:
+            for key in batch:
+                with editing_status(transaction, key) as status:
+                    queue_run(status, self.now())
+
+        def queue_first(transaction: Transaction) -> None:
+            keys[:] = _keys(transaction.view, request)
+            queue(transaction, keys[:SERVICES_MAX])
+
+        index = await self._commit(request.operation_id, queue_first)
+        keys = keys or _keys(view, request)
+        for start in range(SERVICES_MAX, len(keys), SERVICES_MAX):
+            index = await self._commit("", partial(queue, batch=keys[start : start + SERVICES_MAX]))
+        statuses = {key: job.status for key in keys if (job := job_of(view, key))}
+        runs = {k: s.runs + s.HasField("started_at") + s.HasField("queued_at") for k, s in statuses.items()}
+        return pb.StartBackupResponse(index=index, runs=runs)
+
+
+async def list_snapshots(
+    view: Tables, restic: Restic, request: pb.ListSnapshotsRequest
+) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
+    found = await restic.snapshots("--host", require_cluster(view).id)
+    yield pb.ListSnapshotsResponse(snapshots=[s for s in found if request.service in ("", s.service)])
+
+
+async def export_dump(
+    view: Tables, restic: Restic, request: pb.ExportDumpRequest
+) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    """Yields the service's newest dump up to that time. Raises NotFound."""
+    found = await restic.snapshots("--host", require_cluster(view).id)
+    dumps = [each for each in found if each.kind == DUMP and each.service == request.service]
+    snapshot = newest(dumps, request.at.ToDatetime(UTC) if request.HasField("at") else None)
+    if snapshot is None:
+        raise NotFound(f"service {request.service[:100]} has no dump{' that old' if dumps else ''}")
+    async with aclosing(
+        restic.stream(["dump", "--no-lock", snapshot.id, dump_path(snapshot.service)])
+    ) as chunks:
+        async for chunk in chunks:
+            yield pb.VolumeAnswer(data=chunk)
+    yield pb.VolumeAnswer(is_done=True)
+
+
+def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
+    """The jobs to run. Raises NotFound, and FailedPrecondition if one cannot run."""
+    repository_of(view)
+    cluster = require_cluster(view)
+    check_not_paused(view)
+    if request.check:
+        return [CHECK]
+    services = [find_named(view.services, reference) for reference in request.services]
+    for service in services:
+        if not service.spec.HasField("backup"):
+            name = service.spec.name
+            raise FailedPrecondition(
+                f'service {name} has no backups: add them with "swarmlet service update --backup-cron '
+                f"'0 3 * * *' {name}\""
+            )
+    if request.verify:
+        require_feature("backup verify", DATABASE_BACKUPS_LEVEL, view.feature_level)
+        services = services or [service for service in view.services if service.spec.HasField("backup")]
+        if not services:
+            raise FailedPrecondition("no service has backups")
+        return [service.id + REHEARSAL for service in services]
+    return [s.id for s in services] or [j.key for j in backup_jobs(cluster, view.services) if j.key != CHECK]

@@ -1,0 +1,363 @@
+"""Pushed images: lists them, passes a client's archive on to nodes, and copies images between nodes.
+
+The store has an image's name and digests, and each node's description says which images it has. All data
+passes through the leader, because agents only open connections to managers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
+from datetime import datetime
+from functools import partial
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
+from swarmlet.api.features import PUSHED_IMAGES_LEVEL, require_feature
+from swarmlet.api.ids import id_from
+from swarmlet.api.pushed_images import (
+    COPIES,
+    IMAGES_MAX,
+    PREFIX,
+    PUSH_AGAIN,
+    is_pushed,
+    platform_of,
+    pushed_name,
+    repository_of,
+    stores_images,
+)
+from swarmlet.api.taskstate import is_desired
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller
+from swarmlet.control.base import cooperatively
+from swarmlet.control.operations.volume_calls import CHUNK_BYTES_MAX
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.util.quantities import format_size
+from swarmlet.util.task_set import cancel
+
+RECEIVERS_MAX = 8
+"""How many nodes get a client's archive at once."""
+SPEC_BYTES_MAX = 2048
+LAYERS_MAX = 1000
+REPORT_TIMEOUT_SECONDS = 10.0
+"""How long a transfer waits until the node's description has the image."""
+_ERRORS_SHOWN = 5
+_SOURCES_MAX = 3
+_REFUSALS_MAX = 8
+_REASON_LENGTH_MAX = 200
+
+log = structlog.get_logger(__name__)
+
+
+async def list_images(view: Tables) -> pb.ListImagesResponse:
+    response = pb.ListImagesResponse()
+    names = {image.spec.name for image in view.pushed_images} | {*view.services.index_keys("pushed_image")}
+    async for name in cooperatively(sorted(names)):
+        response.images.add(
+            image=view.pushed_images.by_name(name) or pb.PushedImage(spec=pb.PushedImageSpec(name=name)),
+            hostnames=sorted(view.hostname(node.id) for node in holders_of(view, name)),
+            services=sorted(service.spec.name for service in view.services.find("pushed_image", name)),
+        )
+    return response
+
+
+def holders_of(view: Tables, name: str, platform: str = "") -> list[pb.Node]:
+    """The nodes that have the image and are not down; with `platform`, only those of it."""
+    nodes = view.nodes.find("pushed_image", name)
+    return [node for node in nodes if stores_images(node) and platform in ("", platform_of(node))]
+
+
+def candidates_for(view: Tables, name: str, platform: str) -> list[pb.Node]:
+    """The nodes that could store the image, best first: those that have it, then those that will need it."""
+    earlier = f"{PREFIX}{repository_of(name)}:"
+    users = _users_of(view, earlier)
+
+    def rank(node: pb.Node) -> tuple[bool | int, ...]:
+        images = node.description.pushed_images
+        return (
+            name not in images,
+            node.description.disk.nearly_full,
+            node.id not in users,
+            not any(each.startswith(earlier) for each in images),
+            node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE,
+            -node.description.disk.free_bytes,
+        )
+
+    return sorted((n for n in view.nodes if stores_images(n) and platform_of(n) == platform), key=rank)
+
+
+def _users_of(view: Tables, prefix: str) -> set[str]:
+    """The ids of the nodes that run an image whose name begins so."""
+    names = (name for name in view.tasks.index_keys("pushed_image") if name.startswith(prefix))
+    return {t.node_id for name in names for t in view.tasks.find("pushed_image", name) if is_desired(t)}
+
+
+class ImageTransfers:
+    """The leader's transfers. Methods raise SwarmletError, which names the node that has failed."""
+
+    def __init__(self, store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
+        self._store = store
+        self._agents = agents
+        self._now = now
+        self.pushing: Counter[str] = Counter()
+        """The names that clients are pushing. Nodes may have these before the store does."""
+
+    async def push(
+        self, requests: AsyncIterator[pb.PushImageRequest]
+    ) -> AsyncGenerator[pb.PushImageResponse, None]:
+        """Ends once the image is on as many nodes as `COPIES` asks for, or on all of its platform."""
+        view, first = self._store.view, await anext(requests, pb.PushImageRequest())
+        _validate(view, first)
+        name = first.spec.name
+        self.pushing[name] += 1
+        try:
+            errors: dict[str, SwarmletError] = {}
+            facts = await self._inspect_candidates(first, errors)
+            refused = (view.pushed_images.by_name(name) or pb.PushedImage()).refused_copies
+            facts = {node_id: each for node_id, each in facts.items() if node_id not in refused} or facts
+            holders = {node_id for node_id, each in facts.items() if each.exists}
+            if not holders:
+                present, targets = _choose_receivers(view, name, facts)
+                yield pb.PushImageResponse(layers_present=present)
+                receive = pb.ImageCall(name=name, receive=True)
+                holders = await self._distribute(receive, _uploaded(requests), targets, errors)
+            await self._until_reported(name, holders)
+            await self._store.update(partial(self._record, first.spec))
+            while targets := _next_targets(view, first, holders, errors):
+                yield pb.PushImageResponse(copying_to=sorted(map(view.hostname, targets)))
+                for target in targets:
+                    try:
+                        await self.copy(name, target)
+                        holders.add(target)
+                    except SwarmletError as error:
+                        errors[target] = error
+            yield pb.PushImageResponse(stored_on=sorted(map(view.hostname, holders)))
+        finally:
+            self.pushing -= Counter([name])
+
+    async def copy(self, name: str, target: str) -> None:
+        """Copies the image to a node, from another one of the same platform."""
+        view = self._store.view
+        platform = platform_of(view.nodes.get(target) or pb.Node())
+        facts = await self._inspect(target, name, pb.ImageLayers())
+        if not facts.exists:
+            image = view.pushed_images.by_name(name) or pb.PushedImage()
+            expected = next((each for each in image.spec.variants if each.platform == platform), None)
+            error: SwarmletError = FailedPrecondition(f"no {platform} node that is up has it; {PUSH_AGAIN}")
+            if expected is None:
+                raise error
+            self._check_free_space(target, facts, expected.size_bytes)
+            receive = pb.ImageCall(name=name, receive=True, expected=expected)
+            sources = [node.id for node in holders_of(view, name, platform) if node.id != target]
+            # Not left out: the refusal may be the lie.
+            for source in sorted(sources, key=image.refused_copies.__contains__)[:_SOURCES_MAX]:
+                try:
+                    await self._distribute(receive, self._exported(source, name), [target], {}, source)
+                    break
+                except SwarmletError as failure:
+                    error = failure
+            else:
+                raise error
+        await self._until_reported(name, [target])
+
+    async def complete(self, node_id: str, call: pb.ImageCall) -> None:
+        """Returns when the node has carried out a call without input or output."""
+        async for _ in self._call(node_id, call):
+            pass
+
+    async def _inspect_candidates(
+        self, request: pb.PushImageRequest, errors: dict[str, SwarmletError]
+    ) -> dict[str, pb.ImageFacts]:
+        """Returns the facts of the best nodes that have room; the others get an entry in `errors`."""
+        name = request.spec.name
+
+        async def inspect(node_id: str) -> pb.ImageFacts | None:
+            try:
+                facts = await self._inspect(node_id, name, request.layers)
+                if request.sends_all_layers:
+                    facts.layers_present = 0
+                self._check_free_space(node_id, facts, sum(request.layer_bytes[facts.layers_present :]))
+            except SwarmletError as error:
+                errors[node_id] = error
+                return None
+            return facts
+
+        node_ids = [node.id for node in candidates_for(self._store.view, name, request.platform)]
+        if not node_ids:
+            raise FailedPrecondition(f"no node that is up has an engine for {request.platform}")
+        del node_ids[2 * RECEIVERS_MAX :]
+        found = zip(node_ids, await asyncio.gather(*map(inspect, node_ids)), strict=True)
+        if usable := {node_id: facts for node_id, facts in found if facts is not None}:
+            return usable
+        raise FailedPrecondition(_joined(errors))
+
+    async def _inspect(self, node_id: str, name: str, layers: pb.ImageLayers) -> pb.ImageFacts:
+        answers = [each async for each in self._call(node_id, pb.ImageCall(name=name, inspect=layers))]
+        return answers[0].facts
+
+    def _check_free_space(self, node_id: str, facts: pb.ImageFacts, size_bytes: int) -> None:
+        # An engine stores the archive, and unpacks it beside that.
+        if facts.HasField("free_bytes") and facts.free_bytes < 2 * size_bytes:
+            raise FailedPrecondition(
+                f"node {self._store.view.hostname(node_id)}: its disk is too full: the image needs "
+                f"{format_size(2 * size_bytes, 3)}, and {format_size(facts.free_bytes, 3)} are free"
+            )
+
+    async def _distribute(
+        self,
+        call: pb.ImageCall,
+        archive: AsyncGenerator[bytes, None],
+        targets: Sequence[str],
+        errors: dict[str, SwarmletError],
+        source: str = "",
+    ) -> set[str]:
+        """Sends one archive to all targets at once, and returns those that have loaded it: at least one."""
+        queues: dict[str, asyncio.Queue[pb.ExecInput]] = {target: asyncio.Queue(1) for target in targets}
+
+        async def receive(target: str) -> None:
+            async def inputs() -> AsyncIterator[pb.ExecInput]:
+                while True:
+                    yield await queue.get()
+
+            queue = queues[target]
+            try:
+                async with aclosing(self._call(target, call, inputs())) as answers:
+                    async for answer in answers:
+                        if answer.mismatch and source:
+                            await self._refuse_copy(call.name, source, target, answer.mismatch)
+            except SwarmletError as error:
+                errors[target] = error
+            finally:
+                del queues[target]
+                # The sender may be waiting for room.
+                with suppress(asyncio.QueueEmpty):
+                    queue.get_nowait()
+
+        async def send(message: pb.ExecInput) -> None:
+            for target in targets:
+                if target in queues:
+                    await queues[target].put(message)
+
+        receivers = [asyncio.create_task(receive(target)) for target in targets]
+        try:
+            async with aclosing(archive):
+                while queues and (chunk := await anext(archive, None)) is not None:
+                    await send(pb.ExecInput(stdin=chunk))
+            await send(pb.ExecInput(stdin_closed=True))
+            await asyncio.gather(*receivers)
+        finally:
+            await cancel(*receivers)
+        if loaded := set(targets) - errors.keys():
+            return loaded
+        raise FailedPrecondition(_joined(errors))
+
+    async def _refuse_copy(self, name: str, source: str, target: str, mismatch: str) -> None:
+        """Records that the target has refused the source's copy, and raises that."""
+        view = self._store.view
+        reason = f"node {view.hostname(target)} refused the copy on node {view.hostname(source)}: {mismatch}"
+        reason = "".join(filter(str.isprintable, reason[:_REASON_LENGTH_MAX]))
+        log.error("a copy of a pushed image is not what was pushed", image=name, reason=reason)
+
+        def record(tx: Transaction) -> None:
+            image = tx.get(pb.PushedImage, id_from("image", name))
+            if image and source not in image.refused_copies and len(image.refused_copies) < _REFUSALS_MAX:
+                with tx.edit(image) as changed:
+                    changed.refused_copies[source] = reason
+
+        await self._store.update(record)
+        raise FailedPrecondition(reason)
+
+    async def _exported(self, source: str, name: str) -> AsyncGenerator[bytes, None]:
+        async with aclosing(self._call(source, pb.ImageCall(name=name, export=True))) as answers:
+            async for answer in answers:
+                if answer.data:
+                    yield answer.data
+
+    async def _call(
+        self, node_id: str, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput] | None = None
+    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+        is_done = False
+        try:
+            request = pb.AgentCall(image=call)
+            responses = self._agents.call(node_id, request, inputs, seconds=RESPONSE_TIMEOUT_SECONDS)
+            async with aclosing(responses):
+                async for response in responses:
+                    is_done = response.image.is_done
+                    yield response.image
+            if not is_done:
+                raise FailedPrecondition("it did not finish")
+        except SwarmletError as error:
+            raise FailedPrecondition(f"node {self._store.view.hostname(node_id)}: {error}") from error
+
+    async def _until_reported(self, name: str, node_ids: Collection[str]) -> None:
+        def is_reported() -> bool:
+            return {node.id for node in self._store.view.nodes.find("pushed_image", name)} >= set(node_ids)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
+                await self._store.until(is_reported, lambda change: isinstance(change.current, pb.Node))
+
+    def _record(self, spec: pb.PushedImageSpec, tx: Transaction) -> None:
+        image = pb.PushedImage(id=id_from("image", spec.name), spec=spec)
+        image.pushed_at.FromDatetime(self._now())
+        if (known := tx.get(pb.PushedImage, image.id)) is None:
+            tx.create(image)
+            return
+        with tx.edit(known) as changed:
+            changed.pushed_at.CopyFrom(image.pushed_at)
+
+
+def _validate(view: Tables, request: pb.PushImageRequest) -> None:
+    require_feature("pushing images", PUSHED_IMAGES_LEVEL, view.feature_level)
+    spec = request.spec
+    if spec.ByteSize() > SPEC_BYTES_MAX or len(request.layers.diff_ids) > LAYERS_MAX:
+        raise InvalidArgument("the image has too many platforms or layers")
+    if not is_pushed(spec.name) or spec.name != pushed_name(repository_of(spec.name), spec.variants):
+        raise InvalidArgument(f"invalid name {spec.name!r}: want {PREFIX}REPOSITORY:HASH of the digests")
+    if request.platform not in (variant.platform for variant in spec.variants):
+        raise InvalidArgument("the image has no variant for the platform")
+    if len(view.pushed_images) >= IMAGES_MAX and view.pushed_images.by_name(spec.name) is None:
+        raise FailedPrecondition(
+            f"the swarm has {IMAGES_MAX} pushed images already: remove services that are not needed; "
+            "images that none uses are removed within hours"
+        )
+
+
+def _choose_receivers(view: Tables, name: str, facts: dict[str, pb.ImageFacts]) -> tuple[int, list[str]]:
+    """Returns how many layers the archive leaves out, and the nodes for which that is enough.
+
+    Beyond `COPIES`, these are nodes that run an earlier version: they would need the whole image otherwise.
+    """
+    present = max(each.layers_present for each in facts.values())
+    best = [node_id for node_id, each in facts.items() if each.layers_present == present]
+    users = _users_of(view, f"{PREFIX}{repository_of(name)}:")
+    return present, [*best[:COPIES], *(each for each in best[COPIES:RECEIVERS_MAX] if each in users)]
+
+
+def _next_targets(
+    view: Tables, request: pb.PushImageRequest, holders: set[str], errors: dict[str, SwarmletError]
+) -> list[str]:
+    """The nodes that get the missing copies. Raises FailedPrecondition if too few are left to try."""
+    node_ids = [node.id for node in candidates_for(view, request.spec.name, request.platform)]
+    wanted = max(1, min(COPIES, len(node_ids)))
+    missing = wanted - len(holders.intersection(node_ids))
+    untried = [each for each in node_ids if each not in holders and each not in errors]
+    if missing > len(untried):
+        raise FailedPrecondition(
+            f"it must be on {wanted} nodes, but is on {wanted - missing}: {_joined(errors)}"
+        )
+    return untried[: max(0, missing)]
+
+
+async def _uploaded(requests: AsyncIterator[pb.PushImageRequest]) -> AsyncGenerator[bytes, None]:
+    async for request in requests:
+        for start in range(0, len(request.data), CHUNK_BYTES_MAX):
+            yield request.data[start : start + CHUNK_BYTES_MAX]
+
+
+def _joined(errors: dict[str, SwarmletError]) -> str:
+    return "; ".join(sorted(map(str, errors.values()))[:_ERRORS_SHOWN]) or "its nodes went down"

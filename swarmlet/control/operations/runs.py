@@ -1,0 +1,249 @@
+"""`service run`: a one-off task that lasts as long as its client's call.
+
+The agent starts the task when the call reaches it, and stops it when the call ends, also without a leader.
+The leader removes from the store every such task whose call it does not serve: those of clients that have
+gone, and those of earlier leaders.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing
+from datetime import datetime
+from functools import partial
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.api.ids import new_id
+from swarmlet.api.taskstate import is_occupying, is_terminal, is_to_run
+from swarmlet.control.agents import AgentCaller, TransientError
+from swarmlet.control.references import find_named, find_node, find_slot
+from swarmlet.control.validation.privileges import check_privileges
+from swarmlet.rules.privileges import requested_privileges
+from swarmlet.rules.storage import Storage, storages
+from swarmlet.rules.writers import rerun_refusal, rerun_warning
+from swarmlet.store.one_off import one_off_task, override, place
+from swarmlet.store.store import Store
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.watch import Change
+from swarmlet.util.task_set import first_of
+
+RUNS_MAX = 256
+"""At the same time, in the whole swarm."""
+NO_NODE_SECONDS = 5.0
+STOP_GRACE_PERIOD_NS = 2 * 10**9
+"""Short, as nobody waits for it: a container's first process often ignores the stop signal."""
+# A shell's exit codes, and Docker's, by what both runtimes say after the program's name in quotes.
+_EXIT_CODES = {
+    r'": (executable file not found|stat .*: no such file or directory)': 127,
+    r'": (permission denied|is a directory)': 126,
+}
+
+
+class Runs:
+    def __init__(
+        self, store: Store, agents: AgentCaller, *, now: Callable[[], datetime], rng: random.Random
+    ) -> None:
+        self._store = store
+        self._agents = agents
+        self._now = now
+        self._rng = rng
+        self._served: set[str] = set()
+        """The ids of the tasks whose calls this manager serves."""
+        self._call_ended = asyncio.Event()
+
+    async def run(
+        self, requests: AsyncIterator[pb.RunTaskRequest], *, own_id: str
+    ) -> AsyncGenerator[pb.ExecOutput, None]:
+        """Runs the command in the first request, with the other requests as its input.
+
+        Raises InvalidArgument, NotFound, and FailedPrecondition if the task cannot start or is lost.
+        """
+        first = await anext(requests, None)
+        if first is None or not first.reference:
+            raise InvalidArgument("the first request names a service")
+        require_feature("service run", DEPLOYMENTS_LEVEL, self._store.view.feature_level)
+        started, created_id = False, ""
+
+        def make_task(view: Tables, task_id: str) -> pb.Task:
+            nonlocal created_id
+            created_id = task_id
+            return self._task(view, first, task_id, own_id)
+
+        inputs = (request.input async for request in requests)
+        try:
+            async with aclosing(self.run_task(make_task, inputs, first.spec)) as outputs:
+                async for output in outputs:
+                    started = True
+                    yield output
+                    task = self._store.view.tasks.get(created_id) if output.HasField("started") else None
+                    if task is not None and (
+                        warning := _second_writer_warning(self._store.view, first, task)
+                    ):
+                        yield pb.ExecOutput(stderr=f"WARNING: {warning}\n".encode())
+        except FailedPrecondition as error:
+            code = None if started else _exit_code_of(error.message)
+            if code is None:
+                raise
+            yield pb.ExecOutput(started=pb.ExecStarted(task_id=created_id))
+            yield pb.ExecOutput(stderr=f"{error.message}\n".encode())
+            yield pb.ExecOutput(exit_code=code)
+
+    async def run_task(
+        self,
+        make_task: Callable[[Tables, str], pb.Task],
+        inputs: AsyncIterator[pb.ExecInput],
+        spec: pb.ExecSpec,
+    ) -> AsyncGenerator[pb.ExecOutput, None]:
+        """Runs a task of the kind ONE_OFF_RUN until it ends, or the generator is closed.
+
+        `make_task` gets the state and the task's id; `spec` says which streams are connected. Raises
+        FailedPrecondition if the task cannot start or is lost.
+        """
+        if len(self._served) >= RUNS_MAX:
+            raise FailedPrecondition(f"{RUNS_MAX} one-off tasks are running already: try again later")
+        task_id = new_id(self._rng)
+        self._served.add(task_id)
+        try:
+            await self._store.update(lambda tx: tx.create(make_task(tx.view, task_id)))
+            task = await self._prepared(task_id)
+            async with aclosing(self._connect(task, spec, inputs)) as outputs:
+                async for output in outputs:
+                    yield output
+        finally:
+            self._served.discard(task_id)
+            self._call_ended.set()
+
+    def _task(self, view: Tables, request: pb.RunTaskRequest, task_id: str, own_id: str) -> pb.Task:
+        service, replica = _find(view, request.reference)
+        task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, self._now())
+        container, spec = task.spec.container_spec, request.spec
+        has_command = bool(spec.command or request.entrypoint)
+        if not has_command and (refusal := rerun_refusal(service.spec)):
+            raise FailedPrecondition(refusal)
+        step = pb.PreStartStep(
+            command=request.entrypoint,
+            args=spec.command if has_command else container.args,
+            env=spec.env,
+            dir=spec.dir,
+            user=spec.user,
+            privileged=spec.privileged,
+        )
+        override(container, step)
+        check_privileges(view, requested_privileges(container.privileges))
+        container.tty, container.open_stdin = spec.tty, spec.stdin
+        container.stop_grace_period_ns = STOP_GRACE_PERIOD_NS
+        # The output is for the client alone: it may be a whole database.
+        task.spec.log_driver.CopyFrom(pb.Driver(name="none"))
+        node_id = find_node(view, request.node, own_id=own_id).id if request.node else ""
+        if replica is not None:
+            task.slot = replica.slot
+            node_id = node_id or replica.node_id
+        place(view, service, task, node_id)
+        data = storages(task.spec) if request.read_only_data else ()
+        for mount in container.mounts:
+            mount.read_only |= Storage.of(mount) in data
+        return task
+
+    async def _prepared(self, task_id: str) -> pb.Task:
+        """Waits until the task's node is ready to start it, however long it pulls the image."""
+        view, clock = self._store.view, asyncio.get_running_loop().time
+        deadline = clock() + NO_NODE_SECONDS
+
+        def concerns(change: Change) -> bool:
+            return isinstance(change.current, pb.Node) or change.current.id == task_id
+
+        with self._store.watching(concerns) as watcher:
+            while True:
+                task = view.tasks.get(task_id)
+                if task is None or not is_to_run(task.desired_state):
+                    raise TransientError("the task was stopped before it started")
+                status, node = task.status, view.nodes.get(task.node_id)
+                is_assigned = status.state >= pb.TASK_STATE_ASSIGNED
+                if status.state == pb.TASK_STATE_READY:
+                    return task
+                if is_terminal(status.state) or (not is_assigned and status.err and clock() >= deadline):
+                    raise FailedPrecondition(f"cannot start {task.name}: {status.err or status.message}")
+                if is_assigned and (node is None or node.status.state == pb.NODE_STATE_DOWN):
+                    raise TransientError(f"cannot start {task.name}: {view.hostname(task.node_id)} is down")
+                await watcher.changed(deadline - clock() if clock() < deadline else None)
+
+    async def _connect(
+        self, task: pb.Task, spec: pb.ExecSpec, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.ExecOutput, None]:
+        streams = pb.ExecSpec(tty=spec.tty, stdin=spec.stdin, size=spec.size)
+        call = pb.AgentCall(exec=pb.ExecCall(task_id=task.id, spec=streams, start=True))
+        try:
+            async with aclosing(self._agents.call(task.node_id, call, inputs)) as responses:
+                async for response in responses:
+                    yield response.exec
+        except Unavailable as error:
+            hostname = self._store.view.hostname(task.node_id)
+            raise TransientError(f"node {hostname} of task {task.name}: {error}") from error
+
+    async def remove_abandoned(self) -> None:
+        """Removes the tasks whose client is gone. A job of the leader: raises the store's errors."""
+        tasks = self._store.view.tasks
+        with self._store.watching(_is_new_run) as watcher:
+            while True:
+                self._call_ended.clear()
+                abandoned = [
+                    task.id
+                    for service_id in tasks.index_keys("one_off")
+                    for task in tasks.find("one_off", service_id)
+                    if task.one_off == pb.ONE_OFF_RUN
+                    and task.id not in self._served
+                    and task.desired_state < pb.TASK_STATE_REMOVE
+                ]
+                if not abandoned:
+                    await first_of(watcher.next(), self._call_ended.wait())
+                    continue
+                await self._store.batch(partial(_remove, task_id) for task_id in abandoned)
+
+
+def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
+    """The service and, if the reference names a slot, the newest task there that has had a node."""
+    try:
+        return find_named(view.services, reference), None
+    except NotFound:
+        tasks = [task for task in find_slot(view, reference) or () if task.node_id]
+        if not tasks:
+            raise NotFound(f"no such service: {reference}") from None
+    newest = max(tasks, key=lambda t: (is_to_run(t.desired_state), t.created_at.ToNanoseconds()))
+    return find_named(view.services, newest.service_id), newest
+
+
+def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:
+    """Returns a warning if the task repeats the service's command beside one of its other tasks."""
+    service = view.services.get(task.service_id)
+    if service is None or request.spec.command or request.entrypoint or request.accepts_second_writer:
+        return ""
+    is_beside = not request.read_only_data and any(
+        t.node_id == task.node_id and is_occupying(t) for t in view.tasks.find("service", service.id)
+    )
+    return rerun_warning(service.spec) if is_beside else ""
+
+
+def _exit_code_of(error: str) -> int | None:
+    """Returns the exit code for an error that means that the command cannot be run; else None."""
+    return next((code for words, code in _EXIT_CODES.items() if re.search(words, error)), None)
+
+
+def _is_new_run(change: Change) -> bool:
+    """Whether the change creates a task of `service run`.
+
+    Its client may have gone while it was being stored.
+    """
+    return change.old is None and isinstance(change.new, pb.Task) and change.new.one_off == pb.ONE_OFF_RUN
+
+
+def _remove(task_id: str, transaction: Transaction) -> None:
+    task = transaction.get(pb.Task, task_id)
+    if task is not None:
+        with transaction.edit(task) as changed:
+            changed.desired_state = pb.TASK_STATE_REMOVE

@@ -1,0 +1,129 @@
+"""Operations on a volume's data, which need its node: export, import and removal."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
+from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
+from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of
+from swarmlet.rules.volumes import VolumeKey
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, users_of
+
+CHUNK_BYTES_MAX = 1 << 20
+
+
+async def call_node(
+    view: Tables,
+    agents: AgentCaller,
+    node_id: str,
+    call: pb.VolumeCall,
+    inputs: AsyncIterator[pb.ExecInput] | None = None,
+) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    """Yields a node's responses to a volume call. Raises FailedPrecondition, which names the node."""
+    try:
+        responses = agents.call(node_id, pb.AgentCall(volume=call), inputs, seconds=RESPONSE_TIMEOUT_SECONDS)
+        async with aclosing(responses):
+            async for response in responses:
+                yield response.volume
+    except SwarmletError as error:
+        kind = TransientError if isinstance(error, Unavailable) else FailedPrecondition
+        raise kind(f"node {view.hostname(node_id)}: {error}") from error
+
+
+async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: pb.VolumeCall) -> None:
+    """Returns when the node has carried out a call without input or output. Raises FailedPrecondition."""
+    if not any([answer.is_done async for answer in call_node(view, agents, node_id, call)]):
+        raise FailedPrecondition(f"node {view.hostname(node_id)} did not confirm the change of {call.name}")
+
+
+def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:
+    """The id of the node whose volume is meant. Raises NotFound, and InvalidArgument if it is not clear."""
+    copies = copies_of(view, key_of(name).name)
+    if reference:
+        return find_host(view, reference, own_id=own_id).id
+    claimed = [copy for copy in copies if copy.HasField("claim")]
+    meant = claimed if claimed and uses_claim else copies
+    if not meant:
+        raise NotFound(f"no node has a local volume {name}")
+    if len(meant) > 1:
+        hostnames = ", ".join(copy.hostname for copy in meant)
+        raise InvalidArgument(f"volume {name} is on several nodes ({hostnames}): choose one with --node")
+    return meant[0].node_id
+
+
+async def export_volume(
+    view: Tables, agents: AgentCaller, request: pb.ExportVolumeRequest, *, own_id: str
+) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    node_id = node_with(view, request.name, request.node, own_id=own_id, uses_claim=True)
+    async with aclosing(
+        call_node(view, agents, node_id, pb.VolumeCall(name=request.name, export=True))
+    ) as responses:
+        async for response in responses:
+            yield response
+
+
+async def import_volume(
+    view: Tables, agents: AgentCaller, requests: AsyncIterator[pb.ImportVolumeRequest], *, own_id: str
+) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    """Fills a volume on a node with the data of the requests.
+
+    The first answer says that the node is ready for the data of the other requests.
+    """
+    first = await anext(requests, pb.ImportVolumeRequest())
+    key = key_of(first.name)
+    check_not_moving(view, key.name)
+    if not first.node:
+        raise InvalidArgument("choose the volume's node with --node")
+    node = find_host(view, first.node, own_id=own_id)
+
+    async def inputs() -> AsyncIterator[pb.ExecInput]:
+        async for request in requests:
+            for start in range(0, len(request.data), CHUNK_BYTES_MAX):
+                yield pb.ExecInput(stdin=request.data[start : start + CHUNK_BYTES_MAX])
+        yield pb.ExecInput(stdin_closed=True)
+
+    call = pb.VolumeCall(
+        name=key.name, receive=pb.VolumeReceipt(allows_outside_links=first.allows_outside_links)
+    )
+    async with aclosing(call_node(view, agents, node.id, call, inputs())) as responses:
+        async for response in responses:
+            claim = claim_of(view, key)
+            if response.is_done and claim is not None and claim.spec.node_id != node.id:
+                response.warning = (
+                    f"services still use the volume on {claim.spec.hostname}; to use this one: "
+                    f'"swarmlet volume claim --force {key.name} {view.hostname(node.id)}"'
+                )
+            yield response
+
+
+async def remove_volume(
+    store: Store, agents: AgentCaller, request: pb.RemoveVolumeRequest, *, own_id: str
+) -> AsyncGenerator[pb.VolumeAnswer, None]:
+    """Removes one node's volume with its claim. Of a node that was removed, only the claim is left."""
+    view, name = store.view, request.name
+    # Never by the claim: that copy is the one to keep.
+    node_id = node_with(view, name, request.node, own_id=own_id, uses_claim=False)
+    check_not_moving(view, name)
+    claims = [claim for claim in view.volume_claims.find("name", name) if claim.spec.node_id == node_id]
+    users = [task for task in view.tasks.find("local_volume", name) if task.node_id == node_id]
+    for claim in claims:
+        users += [] if claim.spec.released else users_of(view, VolumeKey(name, claim.spec.replica))
+    if busy := sorted({task.service_name for task in users if is_occupying(task) or is_desired(task)}):
+        raise FailedPrecondition(f"volume {name} is in use by service {', '.join(busy)}")
+    node = view.nodes.get(node_id)
+    if node is not None and (not claims or name in node.description.volumes.names):
+        await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
+
+    def forget(transaction: Transaction) -> None:
+        for claim in claims:
+            if transaction.get(pb.VolumeClaim, claim.id) == claim:
+                transaction.delete(pb.VolumeClaim, claim.id)
+
+    await store.update(forget)
+    yield pb.VolumeAnswer(is_done=True)

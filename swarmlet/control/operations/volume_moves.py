@@ -1,0 +1,261 @@
+"""Checks that a volume can be moved, and stores the move in its claim, for `manager.volume_mover`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator
+from datetime import UTC, datetime
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
+from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.control.agents import AgentCaller
+from swarmlet.control.operations.volume_calls import call_node
+from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, is_moving
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import (
+    can_mark,
+    claim_of,
+    claimed_keys,
+    holders_of,
+    is_superseded,
+    placement_of,
+    users_of,
+    write_claim,
+)
+from swarmlet.util.quantities import format_size
+
+SPARE_BYTES = 16 << 20
+"""What the target's disk must have left after the move."""
+_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+
+async def move_volume(
+    store: Store, agents: AgentCaller, request: pb.MoveVolumeRequest, *, own_id: str
+) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
+    """Yields one response, once the move has begun. Raises NotFound, InvalidArgument, FailedPrecondition."""
+    view, key = store.view, key_of(request.name, request.replica)
+    if not request.operation_id:
+        raise InvalidArgument("a move needs an operation id")
+    if request.cancel:
+        await store.update(lambda transaction: _cancel(transaction, key), operation_id=request.operation_id)
+    elif store.operation_index(request.operation_id) is None:
+        require_claims(view)
+        target = find_host(view, request.node, own_id=own_id)
+        source = _check(view, key, target)
+        move = await _survey(view, agents, key, source, target)
+        move.operation_id = request.operation_id
+        move.id = move.id or request.operation_id
+
+        def begin(transaction: Transaction) -> None:
+            if _check(view, key, find_host(view, target.id, own_id=own_id)).id != source.id:
+                raise FailedPrecondition(f"the claim of volume {key.name} has just changed: try again")
+            write_claim(transaction, key, source, has_data=True)
+            _store_move(transaction, key, move)
+
+        await store.update(begin, operation_id=request.operation_id)
+    users = [task for task in users_of(view, key) if is_desired(task)]
+    others = {other.name for task in users for other in claimed_keys(view, task) if _stays(view, other, key)}
+    yield pb.MoveVolumeResponse(
+        claim_id=key.claim_id,
+        service_ids=[] if others else sorted({task.service_id for task in users}),
+        warnings=[
+            f"its users start again only when volume {name} is moved there too" for name in sorted(others)
+        ],
+    )
+
+
+def begin_replacement(
+    transaction: Transaction, key: VolumeKey, node: pb.Node, *, filled: str, operation_id: str, now: datetime
+) -> None:
+    """Stores a move that gives the volume the data of the node's volume `filled`, and claims it there.
+
+    The present data is kept as superseded, also if it is on that node. Raises FailedPrecondition.
+    """
+    view, hostname = transaction.view, transaction.view.hostname(node.id)
+    check_replacement(view, key, node)
+    claim = claim_of(view, key)
+    if claim is None:
+        write_claim(transaction, key, node, has_data=False)
+    move = pb.VolumeMove(
+        id=operation_id,
+        operation_id=operation_id,
+        state=pb.VOLUME_MOVE_STATE_STOPPING,
+        source_hostname=hostname if claim is None else claim.spec.hostname,
+        target_node_id=node.id,
+        filled_volume=filled,
+        kept_as=kept_name(key.name, now),
+    )
+    _store_move(transaction, key, move)
+
+
+def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
+    """Raises FailedPrecondition if the volume cannot get new data on that node."""
+    hostname = view.hostname(node.id)
+    require_feature("replacing a volume's data", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
+    check_not_moving(view, key.name)
+    if not can_mark(node):
+        raise FailedPrecondition(f"node {hostname} is down, or its version of Swarmlet is too old")
+    _check_target(view, key, node)
+    for task in filter(is_desired, users_of(view, key)):
+        if not node_matches(placement_of(view, task).constraints, node):
+            raise FailedPrecondition(
+                f"service {task.service_name} has constraints that {hostname} does not meet"
+            )
+
+
+def kept_name(name: str, now: datetime) -> str:
+    """Returns the name for the data that a node had in a volume before it was replaced."""
+    suffix = f".superseded-{now:%Y%m%d-%H%M%S}"
+    return name[: NAME_LENGTH_MAX - len(suffix)] + suffix
+
+
+def is_kept_name(candidate: str, name: str) -> bool:
+    """Whether `kept_name` gives that candidate for this volume, at some time."""
+    return re.sub(r"\d{8}-\d{6}$", "20000101-000000", candidate) == kept_name(
+        name, datetime(2000, 1, 1, tzinfo=UTC)
+    )
+
+
+def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -> None:
+    claim = transaction.get(pb.VolumeClaim, key.claim_id)
+    assert claim is not None
+    with transaction.edit(claim) as changed:
+        changed.move.CopyFrom(move)
+
+
+def _stays(view: Tables, other: VolumeKey, moved: VolumeKey) -> bool:
+    claim, moving = claim_of(view, other), claim_of(view, moved)
+    if other == moved or claim is None or moving is None:
+        return False
+    return (
+        claim.move.target_node_id if is_moving(claim) else claim.spec.node_id
+    ) != moving.move.target_node_id
+
+
+def _cancel(transaction: Transaction, key: VolumeKey) -> None:
+    claim = claim_of(transaction.view, key)
+    if claim is None or not is_moving(claim):
+        raise FailedPrecondition(f"volume {key.name} is not being moved")
+    with transaction.edit(claim) as changed:
+        changed.move.is_cancelled = True
+
+
+def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
+    """Checks the move against the swarm's state, and returns the source node."""
+    check_not_moving(view, key.name)
+    source, hostname = _source(view, key), view.hostname(target.id)
+    if source.id == target.id:
+        raise FailedPrecondition(f"volume {key.name} is on {hostname} already")
+    for node in (source, target):
+        if node.status.state != pb.NODE_STATE_READY:
+            raise FailedPrecondition(f"node {view.hostname(node.id)} is down: a move needs both nodes")
+    if is_superseded(view, key.name, source):
+        raise FailedPrecondition(
+            f"volume {key.name} on {view.hostname(source.id)} is superseded: first choose the copy to "
+            f'move with "swarmlet volume claim {key.name} NODE"'
+        )
+    _check_target(view, key, target)
+    users = {task.id for task in users_of(view, key)}
+    for task in view.tasks.find("local_volume", key.name):
+        service = view.services.get(task.service_id)
+        if service is None or not (is_occupying(task) or is_desired(task)):
+            continue
+        if reason := _refusal_reason(service, task, source, target, follows_claim=task.id in users):
+            raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
+    return source
+
+
+def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
+    hostname = view.hostname(target.id)
+    if target.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
+        raise FailedPrecondition(
+            f'node {hostname} takes no tasks: "swarmlet node update --availability active {hostname}"'
+        )
+    for copy in copies_of(view, key.name):
+        if copy.node_id == target.id and copy.HasField("claim") and copy.claim.id != key.claim_id:
+            raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
+
+
+def _refusal_reason(
+    service: pb.Service, task: pb.Task, source: pb.Node, target: pb.Node, *, follows_claim: bool
+) -> str:
+    if not follows_claim:
+        writes = any(
+            m.type == pb.MOUNT_TYPE_VOLUME and not m.read_only for m in task.spec.container_spec.mounts
+        )
+        is_in_the_way = writes and task.node_id == source.id
+        return "writes to it and would not move with it; stop that service first" if is_in_the_way else ""
+    if task.one_off:
+        return "has a one-off task that uses it now; wait until that is done" if is_desired(task) else ""
+    is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
+    # An update that has only just been stored has no status yet.
+    if service.update_status.state in _UPDATING or (
+        is_outdated and is_desired(task) and not service.update_status.state
+    ):
+        return "is being updated; wait until that is done"
+    if task.HasField("job_iteration") and is_occupying(task):
+        return "is a job that uses it now; wait until that is done"
+    if task.node_id not in ("", source.id) and is_desired(task):
+        return "uses another node's copy; restart that service first"
+    if not node_matches(service.spec.task_template.placement.constraints, target):
+        return "has constraints that the target does not meet; let them allow both nodes first"
+    return ""
+
+
+def _source(view: Tables, key: VolumeKey) -> pb.Node:
+    claim = claim_of(view, key)
+    holders = holders_of(view, key.name)
+    current = [node for node in holders if not is_superseded(view, key.name, node)] or holders
+    ids = [claim.spec.node_id] if claim is not None else [node.id for node in current]
+    if len(ids) > 1:
+        raise FailedPrecondition(
+            f"volume {key.name} is on several nodes ({', '.join(sorted(map(view.hostname, ids)))}): choose "
+            f'the one to move with "swarmlet volume claim {key.name} NODE"'
+        )
+    node = view.nodes.get(ids[0]) if ids else None
+    if node is None:
+        raise NotFound(f"no node has a local volume {key.name}; other drivers and shares are not moved")
+    return node
+
+
+async def _survey(
+    view: Tables, agents: AgentCaller, key: VolumeKey, source: pb.Node, target: pb.Node
+) -> pb.VolumeMove:
+    """Checks the move against what the two nodes report, and returns its record."""
+    call = pb.VolumeCall(name=key.name, inspect=True)
+    (old,), (new,) = [
+        [a.facts async for a in call_node(view, agents, node.id, call)] for node in (source, target)
+    ]
+    hostname, claim = view.hostname(target.id), claim_of(view, key)
+    if not old.exists:
+        raise NotFound(f"node {view.hostname(source.id)} has no volume {key.name} yet")
+    if old.writers:
+        raise FailedPrecondition(
+            f"container {', '.join(old.writers)} writes to volume {key.name}: stop it first"
+        )
+    has_failed = claim is not None and claim.move.state == pb.VOLUME_MOVE_STATE_FAILED
+    # The copy of a move that failed at its last step was never used.
+    earlier_id = claim.move.id if claim is not None and has_failed and claim.move.id == new.move_id else ""
+    if new.exists and not earlier_id:
+        raise FailedPrecondition(
+            f"node {hostname} has a volume {key.name} already; if its data is not needed: "
+            f'"swarmlet volume rm --node {hostname} {key.name}"'
+        )
+    if new.free_bytes < old.size_bytes + SPARE_BYTES:
+        raise FailedPrecondition(
+            f"node {hostname} has no room for volume {key.name}: it takes {format_size(old.size_bytes, 3)}, "
+            f"and {format_size(new.free_bytes, 3)} are free"
+        )
+    return pb.VolumeMove(
+        id=earlier_id,
+        state=pb.VOLUME_MOVE_STATE_STOPPING,
+        source_hostname=view.hostname(source.id),
+        target_node_id=target.id,
+        size_bytes=old.size_bytes,
+        labels=old.labels,
+    )

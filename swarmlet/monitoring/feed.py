@@ -1,0 +1,217 @@
+"""One view of the cluster for all open tabs: first everything, then the changes.
+
+Runs while any tab is open. Changes are sent as numbered frames, of which the last ones are kept: a
+tab only remembers its last number. A tab that is too far behind, because its browser slept or reads
+slowly, gets a new snapshot, so that nothing ever waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+import zlib
+from collections import deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.control.interface import CallOptions
+from swarmlet.monitoring.problems.detection import Problem
+from swarmlet.monitoring.rows import ROWS, Row
+from swarmlet.monitoring.shared_poller import SharedPoller
+from swarmlet.monitoring.view_model import ViewModel
+
+if TYPE_CHECKING:
+    from swarmlet.control.frontend import Node
+
+FRAMES_KEPT: Final = 200
+COMBINED_SECONDS: Final = 0.02
+"""Changes within this time are combined into one frame."""
+PAUSE_SECONDS_MAX: Final = 0.25
+PAUSE_SHARE: Final = 15
+"""The pause after a frame, as a multiple of its processor time: under load there are fewer frames."""
+POLL_SECONDS: Final = 1.0
+"""The pause between looks at the group of managers, and at problems that only show after a while."""
+_RETRY_SECONDS: Final = 1.0
+_LOADING_TURNS_MAX: Final = 50
+"""A large cluster comes in several parts; the first frame has them all, unless they never end."""
+_LINGER_SECONDS: Final = 10.0
+EVENTS_AT_ONCE: Final = 300
+"""Events handled before other work gets a turn on the event loop: some 10 ms."""
+PACKED_FROM_BYTES: Final = 16 * 1024
+
+_KINDS = (*ROWS, "cluster")
+_STALE = CallOptions(may_be_stale=True)
+
+log = structlog.get_logger(__name__)
+
+Frame = str | bytes
+"""JSON, compressed (deflate) if it is long."""
+
+
+class Feed(SharedPoller):
+    """Call `frames` for each tab. One event loop."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(_LINGER_SECONDS)
+        self._node = node
+        self._view_model = ViewModel()
+        self._era = ""
+        """Changes with every snapshot of the cluster: numbers of another era mean nothing."""
+        self._frames: deque[Frame] = deque(maxlen=FRAMES_KEPT)
+        self._number = 0
+        """Of the last frame."""
+        self._snapshot: tuple[int, Frame] | None = None
+        self._updates = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._lost_since = 0.0
+
+    @property
+    def problems(self) -> list[Problem] | None:
+        """The current problems, inside a `wanted` block; None until the cluster has been read."""
+        return self._view_model.problems if self._era else None
+
+    async def frames(self, seen: str = "") -> AsyncGenerator[Frame, None]:
+        """Yields the frames after `seen`, the mark of the reader's last frame; or first everything."""
+        era, _, text = seen.partition(".")
+        number = int(text) if text.isdecimal() and len(text) < 19 else 0
+        with self.wanted():
+            while True:
+                if not self._era or (era == self._era and number == self._number):
+                    await self._updates.wait()
+                elif era != self._era or not 0 < self._number - number <= len(self._frames):
+                    era, number = self._era, self._number
+                    yield await self._everything()
+                else:
+                    number += 1
+                    yield self._frames[len(self._frames) - 1 - (self._number - number)]
+
+    async def _everything(self) -> Frame:
+        if self._snapshot is None or self._snapshot[0] != self._number:
+            text = self._sealed(self._view_model.snapshot())
+            # Several that come at once share it.
+            self._snapshot = self._number, await asyncio.to_thread(packed, text)
+        return self._snapshot[1]
+
+    def _sealed(self, message: str) -> str:
+        return f'{{"mark":"{self._era}.{self._number}",{message}}}'
+
+    # ---- the work behind it
+
+    def _forget(self) -> None:
+        self._era, self._snapshot = "", None
+        self._view_model, self._lost_since = ViewModel(), 0.0
+        self._frames.clear()
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                async with asyncio.TaskGroup() as work:
+                    for each in (self._watch(), self._poll(), self._write()):
+                        work.create_task(each)
+            except* Exception:
+                log.exception("the dashboard's view of the cluster failed")
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _watch(self) -> None:
+        """Watches the whole cluster in this manager's own state, which also works without a quorum."""
+        while True:
+            try:
+                request = pb.WatchRequest(kinds=_KINDS)
+                async with aclosing(self._node.control(_STALE).watch(request)) as responses:
+                    async for response in responses:
+                        if response.snapshot:
+                            self._view_model, self._era = ViewModel(self._view_model.standing), ""
+                        for start in range(0, max(1, len(response.events)), EVENTS_AT_ONCE):
+                            self._view_model.apply(response.events[start : start + EVENTS_AT_ONCE])
+                            # Each time: the first frame waits until there is no more.
+                            self._changed.set()
+                            await asyncio.sleep(0)
+            except SwarmletError as error:
+                log.debug("the dashboard cannot watch the cluster", reason=error.message)
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _poll(self) -> None:
+        while True:
+            self._view_model.set_quorum_status(await self._quorum_status())
+            self._changed.set()
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _quorum_status(self) -> Row:
+        info = self._node.info()
+        since = round(time.time() - info.majority_lost_seconds, 1)
+        self._lost_since = 0.0 if info.leader_id else self._lost_since or since
+        managers = [
+            {
+                "id": node.id,
+                "address": node.manager_status.addr,
+                "reachable": node.manager_status.reachability == pb.REACHABILITY_REACHABLE,
+            }
+            for node in await managers_of(self._node)
+        ]
+        return {
+            "leader": info.leader_id,
+            "managers": managers,
+            "warnings": [info.error] if info.error else list(info.warnings),
+            "lost": self._lost_since,
+            "schedulesPaused": info.schedules_paused,
+            "self": info.node_id,
+            "answers": self._node.hostname,
+            "version": info.version,
+        }
+
+    async def _write(self) -> None:
+        looked = 0.0
+        while True:
+            await self._changed.wait()
+            for _ in range(_LOADING_TURNS_MAX):
+                self._changed.clear()
+                await asyncio.sleep(COMBINED_SECONDS)
+                if self._era or not self._changed.is_set():
+                    break
+            self._changed.clear()
+            now, used = time.monotonic(), time.thread_time()
+            is_complete = now - looked >= POLL_SECONDS
+            if is_complete:
+                looked = now
+            message = self._view_model.changes(time.time(), is_complete=is_complete or not self._era)
+            if not self._era:
+                # The first frame of a new picture: everybody starts over.
+                self._era, self._number = f"{random.getrandbits(48):x}", 0
+                self._frames.clear()
+                self._snapshot = None
+                self._report()
+            elif message:
+                self._number += 1
+                self._frames.append(packed(self._sealed(message)))
+                self._report()
+            # Tabs are written to meanwhile.
+            await asyncio.sleep(0)
+            await asyncio.sleep(min(PAUSE_SECONDS_MAX, PAUSE_SHARE * (time.thread_time() - used)))
+
+    def _report(self) -> None:
+        updates, self._updates = self._updates, asyncio.Event()
+        updates.set()
+
+
+def packed(text: str) -> Frame:
+    """Compresses a frame once for all tabs, which decompress it themselves."""
+    if len(text) < PACKED_FROM_BYTES:
+        return text
+    return zlib.compress(text.encode(), 1)
+
+
+async def managers_of(node: Node) -> list[pb.Node]:
+    """The swarm's managers; none if this one cannot list them."""
+    only_managers = pb.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
+    try:
+        found = (await node.control(_STALE).list_nodes(only_managers)).nodes
+    except SwarmletError as error:
+        log.debug("the managers cannot be listed", reason=error.message)
+        return []
+    return [each for each in found if each.HasField("manager_status")]

@@ -1,0 +1,137 @@
+"""Problems of local volumes: data that a task has left behind, or may be about to. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import chain, islice
+
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
+from swarmlet.monitoring.rows import Row
+
+
+def volume_problems(
+    services: Collection[Row],
+    tasks_of: Mapping[str, Mapping[str, Row]],
+    nodes: Mapping[str, Row],
+    claims: Iterable[Row],
+) -> Iterator[Problem]:
+    """Yields at most one volume problem for each service. A claim settles which copy of a volume counts."""
+    unnamed: defaultdict[str, list[Row]] = defaultdict(list)
+    for node in nodes.values():
+        for volume in (volume for volume in node["unnamed"] if volume["hasData"]):
+            unnamed[volume["service"]].append({**volume, "node": node["name"]})
+    at_risk = [s for s in services if s["volumes"] or (s["name"] in unnamed and not s["ignoresClaims"])]
+    if not at_risk:
+        return
+    claimed = {claim["name"] for claim in claims if not claim["released"]}
+    holders: defaultdict[str, list[str]] = defaultdict(list)
+    for node in nodes.values():
+        for name in node["volumes"]:
+            if name not in node["superseded"] and node["folders"].get(name, True):
+                holders[name].append(node["name"])
+    # The nodes where tasks use each folder of a project that has data.
+    users: dict[str, set[str]] = {
+        n: set() for node in nodes.values() for n in node["folders"] if n in holders
+    }
+    for task in chain.from_iterable(tasks.values() for tasks in tasks_of.values()) if users else ():
+        if task["state"] == "running" and task.get("node") in nodes:
+            for name in users.keys() & task.get("volumes", ()):
+                users[name].add(nodes[task["node"]]["name"])
+    for service in at_risk:
+        tasks = tasks_of.get(service["id"], {}).values()
+        left = [volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed]
+        found = chain(
+            _unshared_folders(service, holders, users),
+            _problems(service, tasks, nodes, holders, claimed),
+            _left_unnamed(service, left),
+        )
+        yield from islice(found, 1)
+
+
+def _unshared_folders(
+    service: Row, holders: Mapping[str, list[str]], users: Mapping[str, set[str]]
+) -> Iterator[Problem]:
+    for name in service["volumes"]:
+        if name in users and len(users[name].union(holders[name])) > 1:
+            written, using = (", ".join(sorted(each)[:10]) for each in (holders[name], users[name]))
+            yield Problem(
+                WARNING,
+                "volume",
+                service["id"],
+                f"{service['name']} has written to a folder that its nodes do not share",
+                f"Volume {name} has data on {written}, and is used on {using or 'no node'}. "
+                "Each copy is kept, but a task sees only that of its node.",
+                advice=(
+                    f'To run all tasks on one copy: "swarmlet volume claim {name} NODE", then restart the '
+                    'services; "swarmlet volume export --node" gets the others. If the data does not matter, '
+                    "list the folder below x-swarmlet.files."
+                ),
+            )
+
+
+def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:
+    if volumes:
+        targets, hostnames = (", ".join(sorted({v[key] for v in volumes})[:10]) for key in ("target", "node"))
+        yield Problem(
+            WARNING,
+            "volume",
+            service["id"],
+            f"{service['name']} has left data in a volume without a name",
+            f"An earlier task wrote to {targets} on {hostnames}. "
+            "The data is kept, but new tasks start without it.",
+            advice=(
+                '"swarmlet volume ls" lists such volumes, and "swarmlet volume rm" removes them. '
+                "Mount a named volume there, or use --pin-volumes. "
+                "--pin-volumes=false says that the data does not matter."
+            ),
+        )
+
+
+def move_ends(claims: Iterable[Row]) -> dict[str, float]:
+    """Returns when the last move of each volume ended, by name; infinity while it goes on."""
+    ends: dict[str, float] = {}
+    for claim in claims:
+        if claim["move"]["to"]:
+            end = claim["updated"] if claim["move"]["state"] in ("done", "failed") else math.inf
+            ends[claim["name"]] = max(end, ends.get(claim["name"], 0))
+    return ends
+
+
+def _problems(
+    service: Row,
+    tasks: Iterable[Row],
+    nodes: Mapping[str, Row],
+    holders: Mapping[str, list[str]],
+    claimed: set[str],
+) -> Iterator[Problem]:
+    def problem(severity: str, title: str, reason: str, volume: str, since: float = 0) -> Problem:
+        advice = (
+            f'Choose the copy to keep with "swarmlet volume claim {volume} NODE", '
+            f'then run "swarmlet service restart {service["name"]}".'
+        )
+        if service["replicas"] != 1:
+            advice = f'"swarmlet volume ls --filter name={volume}" shows where the data is.'
+        return Problem(severity, "volume", service["id"], title, reason, since, advice)
+
+    for task in tasks:
+        left = [name for name in task.get("leftVolumes", ()) if name not in claimed]
+        if left and any(task["leftOn"] in holders.get(name, ()) for name in left):
+            now_on = nodes.get(task["node"], {}).get("name", "another node")
+            reason = (
+                f"Volume {', '.join(left)} stayed on {task['leftOn']}, which could not run the task. "
+                f"It started on {now_on}, with another volume of that name."
+            )
+            yield problem(
+                CRITICAL, f"{service['name']} has left its data behind", reason, left[0], task["created"]
+            )
+    if service["mode"] == "replicated" and service["replicas"] == 1:
+        for name in service["volumes"]:
+            if name not in claimed and len(holders.get(name, ())) > 1:
+                title = f"Volume {name} of {service['name']} is on {len(holders[name])} nodes"
+                reason = (
+                    f"Each has its own data: {', '.join(sorted(holders[name])[:10])}. "
+                    "The task sees that of the node where it happens to start."
+                )
+                yield problem(WARNING, title, reason, name)

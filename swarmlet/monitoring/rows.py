@@ -1,0 +1,286 @@
+"""The rows that pages show for stored objects: small JSON objects without secrets.
+
+Times are in seconds since 1970.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.jobs import schedule_of, skipped_at
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.taskstate import in_state_since
+from swarmlet.ca.certificate_state import error_of, expiring_from
+from swarmlet.registry.reference import followed_tag
+from swarmlet.rules.backups.coverage import data_volumes
+from swarmlet.rules.copies import describe_copies
+from swarmlet.rules.routes.closed_ports import describe_closed
+from swarmlet.rules.routes.options import option_texts
+from swarmlet.rules.routes.spec import password_secrets, route_name
+from swarmlet.rules.volumes import describe_mark, volume_names
+from swarmlet.store.volumes import ignores_claims
+
+Row = dict[str, Any]
+
+_STAGES = {pb.ROLLOUT_STAGE_PRE_START: "pre_start", pb.ROLLOUT_STAGE_CANARY: "canary"}
+
+
+def seconds(time: Timestamp) -> float:
+    return round(time.seconds + time.nanos / 1e9, 3)
+
+
+def node_row(node: pb.Node) -> Row:
+    described, disk = node.description, node.description.disk
+    return {
+        "id": node.id,
+        "name": node.spec.name or described.hostname or node.id,
+        "role": word_of(pb.NodeRole, node.spec.role),
+        "state": word_of(pb.NodeState, node.status.state),
+        "availability": word_of(pb.NodeAvailability, node.spec.availability),
+        "message": node.status.message,
+        "address": node.status.addr,
+        "copies": describe_copies(node),
+        "since": seconds(node.updated_at),
+        "cpus": described.resources.nano_cpus / 1e9,
+        "memory": described.resources.memory_bytes,
+        "disk": {"size": disk.size_bytes, "free": disk.free_bytes, "nearlyFull": disk.nearly_full},
+        "runtime": described.engine.runtime,
+        "engine": described.engine.engine_version,
+        "version": described.swarmlet_version,
+        "platform": f"{described.platform.os}/{described.platform.architecture}",
+        "labels": dict(node.spec.labels),
+        "volumes": list(described.volumes.names),
+        "folders": {folder.name: folder.is_written for folder in described.volumes.folders},
+        "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
+        "unnamed": [
+            {"name": each.name, "service": each.service, "target": each.target, "hasData": each.has_data}
+            for each in described.volumes.unnamed
+        ],
+        "overlays": described.engine.without_overlays,
+    }
+
+
+def service_row(service: pb.Service) -> Row:
+    spec, template = service.spec, service.spec.task_template
+    container, resources = template.container_spec, template.resources
+    schedule = schedule_of(spec.mode)
+    update, skipped = service.update_status, skipped_at(service.job_status)
+    return {
+        "id": service.id,
+        "name": spec.name,
+        "stack": spec.labels.get(STACK_LABEL, ""),
+        "mode": (spec.mode.WhichOneof("mode") or "replicated").replace("_", "-"),
+        "replicas": _replicas(spec.mode),
+        "image": container.image,
+        "created": seconds(service.created_at),
+        "updated": seconds(service.updated_at),
+        "version": service.spec_version.index,
+        "before": service.previous_spec.task_template.container_spec.image,
+        "undo": service.HasField("previous_spec"),
+        "tasksChanged": service.HasField("previous_spec") and service.previous_spec.task_template != template,
+        "update": {
+            "state": word_of(pb.UpdateState, update.state),
+            "message": update.message,
+            "started": seconds(update.started_at),
+            "completed": seconds(update.completed_at),
+            "output": update.output,
+            "failure": update.failure,
+            "opened": list(update.opened_paths),
+            "failedImage": update.failed_image,
+            "stage": _STAGES.get(service.gate.stage, ""),
+        },
+        "ports": [
+            {
+                "published": port.published_port,
+                "target": port.target_port,
+                "protocol": word_of(pb.PortProtocol, port.protocol),
+                "host": port.publish_mode == pb.PUBLISH_MODE_HOST,
+            }
+            for port in (service.endpoint.ports or spec.endpoint_spec.ports)
+        ],
+        "routes": [
+            {"name": route_name(each), "port": each.target_port, "options": option_texts(each)}
+            for each in spec.endpoint_spec.routes
+        ],
+        "isRouter": spec.endpoint_spec.is_router,
+        "networks": [each.target for each in (template.networks or spec.networks)],
+        "secrets": [*(each.secret_id for each in container.secrets), *password_secrets(spec)],
+        "configs": [each.config_id for each in container.configs],
+        "volumes": _written_volumes(service),
+        "ignoresClaims": ignores_claims(template.placement),
+        "cpuLimit": resources.limits.nano_cpus / 1e9,
+        "memoryLimit": resources.limits.memory_bytes,
+        "cpuReserved": resources.reservations.nano_cpus / 1e9,
+        "memoryReserved": resources.reservations.memory_bytes,
+        "constraints": list(template.placement.constraints),
+        "iteration": service.job_status.job_iteration.index if service.HasField("job_status") else None,
+        "schedule": schedule.cron if schedule is not None else "",
+        "nextRun": seconds(service.job_status.next_run),
+        "lastRun": seconds(service.job_status.last_execution),
+        "skipped": service.job_status.skipped,
+        "skippedAt": 0 if skipped is None else skipped.timestamp(),
+        "follows": followed_tag(spec),
+        "canaryWaits": bool(spec.canary.wait_ns),
+        "autoscale": service.autoscale_status.message,
+        "needsBackup": sorted(data_volumes(service)),
+        "backup": _backup(service) if spec.HasField("backup") else None,
+    }
+
+
+def _backup(service: pb.Service) -> Row:
+    status = service.backup_status
+    return {
+        "at": seconds(status.last_success),
+        "volumes": list(status.volumes),
+        "hasFailed": bool(status.error),
+        "restoredAt": seconds(service.rehearsal_status.last_success),
+        "hasFailedRehearsal": bool(service.rehearsal_status.error)
+        and not service.rehearsal_status.is_skipped,
+        "stops": service.spec.backup.stop,
+        "stoppedUntil": seconds(status.stopped_until),
+    }
+
+
+def _written_volumes(service: pb.Service) -> list[str]:
+    """The local volumes that the first replica writes to; none with --pin-volumes=false."""
+    template = service.spec.task_template
+    if not template.container_spec.mounts or ignores_claims(template.placement):
+        return []
+    task = pb.Task(
+        slot=1, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
+    )
+    task.spec.container_spec.mounts.extend(m for m in template.container_spec.mounts if not m.read_only)
+    return volume_names(task)
+
+
+def _replicas(mode: pb.ServiceMode) -> int | None:
+    """Returns the desired number of tasks; None for a global service or job."""
+    if mode.HasField("replicated"):
+        return mode.replicated.replicas
+    if mode.HasField("replicated_job"):
+        return mode.replicated_job.total_completions or mode.replicated_job.max_concurrent
+    return None
+
+
+def task_row(task: pb.Task) -> Row:
+    """Leaves out empty fields: there are thousands of tasks."""
+    status = task.status
+    row = {
+        "id": task.id,
+        "service": task.service_id,
+        "name": task.service_name,
+        "slot": task.slot,
+        "node": task.node_id,
+        "state": word_of(pb.TaskState, status.state),
+        "desired": word_of(pb.TaskState, task.desired_state),
+        "since": seconds(in_state_since(task)),
+        "created": seconds(task.created_at),
+        "image": task.spec.container_spec.image,
+        "version": task.spec_version.index,
+        "error": status.err,
+        "message": status.message if status.err else "",
+        "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
+        "exit": status.container_status.exit_code,
+        "restarts": task.restarts,
+        "oneOff": word_of(pb.OneOff, task.one_off),
+        "volumes": volume_names(task),
+        "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
+    }
+    if task.left_volumes_on:
+        row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])
+    if task.HasField("job_iteration"):
+        row["iteration"] = task.job_iteration.index
+    return {key: value for key, value in row.items() if value or key in ("iteration", "state")}
+
+
+def network_row(network: pb.Network) -> Row:
+    spec = network.spec
+    return {
+        "id": network.id,
+        "name": spec.name,
+        "stack": spec.labels.get(STACK_LABEL, ""),
+        "driver": network.driver_state.name or spec.driver_configuration.name,
+        "subnets": [config.subnet for config in network.ipam_options.configs],
+        "internal": spec.internal_only,
+        "attachable": spec.attachable,
+        "ingress": spec.ingress,
+        "encrypted": "encrypted" in spec.driver_configuration.options,
+        "created": seconds(network.created_at),
+    }
+
+
+def file_row(value: pb.Secret | pb.Config) -> Row:
+    """Returns the row of a secret or config, without its data."""
+    return {
+        "id": value.id,
+        "name": value.spec.name,
+        "stack": value.spec.labels.get(STACK_LABEL, ""),
+        "created": seconds(value.created_at),
+        "updated": seconds(value.updated_at),
+        "replaced": bool(value.replaced_by),
+    }
+
+
+def claim_row(claim: pb.VolumeClaim) -> Row:
+    spec, move = claim.spec, claim.move
+    return {
+        "id": claim.id,
+        "name": spec.name,
+        "replica": spec.replica,
+        "node": spec.node_id,
+        "hostname": spec.hostname,
+        "released": spec.released,
+        "updated": seconds(claim.updated_at),
+        "supersedes": [pending.node_id for pending in claim.pending_marks if claim.has_data],
+        "move": {
+            "state": word_of(pb.VolumeMoveState, move.state),
+            "to": move.target_node_id,
+            "size": move.size_bytes,
+            "copied": move.copied_bytes,
+            "error": move.error,
+        },
+    }
+
+
+def certificate_row(certificate: pb.Certificate) -> Row:
+    return {
+        "id": certificate.id,
+        "name": certificate.spec.name,
+        "source": word_of(pb.CertificateSource, certificate.spec.source),
+        "created": seconds(certificate.created_at),
+        "inUse": not certificate.HasField("unused_since"),
+        "notAfter": certificate.issued.not_after.seconds,
+        "expiringFrom": expiring_from(certificate.issued).timestamp(),
+        "hasFailed": certificate.HasField("failure"),
+        "error": error_of(certificate),
+    }
+
+
+def tag_row(tag: pb.FollowedTag) -> Row:
+    # One failed check is repeated within a minute, unless the registry has asked for a pause.
+    is_lasting = tag.failures > 1 or tag.HasField("backoff_until")
+    return {
+        "id": tag.id,
+        "name": tag.spec.name,
+        "error": tag.error if is_lasting else "",
+        "refusals": dict(tag.refusals),
+    }
+
+
+ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
+    "node": node_row,
+    "service": service_row,
+    "task": task_row,
+    "network": network_row,
+    "secret": file_row,
+    "config": file_row,
+    "volume_claim": claim_row,
+    "certificate": certificate_row,
+    "followed_tag": tag_row,
+}
+"""By the kinds of `control.watch`."""

@@ -1,0 +1,194 @@
+"""The view model of the cluster: rows by kind, changes since the last update, and problems.
+
+Rows are written as JSON once, when they change, for all tabs and all snapshots.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from swarmlet.api import pb
+from swarmlet.monitoring.problems import detection as problems
+from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
+from swarmlet.monitoring.problems.closed_ports import with_closed_ports
+from swarmlet.monitoring.problems.detection import Health, Problem
+from swarmlet.monitoring.problems.images import image_problems
+from swarmlet.monitoring.problems.jobs import job_problem
+from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
+from swarmlet.monitoring.rows import ROWS, Row
+
+NO_STANDING: Final[Row] = {"leader": "", "managers": [], "warnings": [], "lost": 0, "self": "", "answers": ""}
+
+
+def dumps(value: Any) -> str:
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+
+
+class ViewModel:
+    """Call `apply` and `set_quorum_status` with news; send tabs `changes` and `snapshot`."""
+
+    def __init__(self, standing: Row = NO_STANDING) -> None:
+        self._rows: dict[str, dict[str, Row]] = {kind: {} for kind in ROWS}
+        self._texts: dict[str, dict[str, str]] = {kind: {} for kind in ROWS}
+        self._tasks_of: dict[str, dict[str, Row]] = defaultdict(dict)
+        self._health: dict[str, Health] = {}
+        self._changed: dict[str, set[str]] = {kind: set() for kind in ROWS}
+        self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
+        self._service_problems: dict[str, Problem] = {}
+        self._backups = BackupProblems()
+        self._problems = "[]"
+        self.problems: list[Problem] = []
+        """As of the last `changes`."""
+        self.standing = standing
+        self._is_standing_new = False
+
+    # ---- what is so
+
+    def apply(self, events: Iterable[pb.WatchEvent]) -> None:
+        for event in events:
+            kind = str(event.object.WhichOneof("object"))
+            self._backups.apply(event)
+            if kind not in ROWS:
+                continue
+            value = getattr(event.object, kind)
+            if event.kind == pb.CHANGE_KIND_DELETE:
+                self._forget(kind, value.id)
+            else:
+                self._take(kind, ROWS[kind](value))
+
+    def set_quorum_status(self, standing: Row) -> None:
+        """Updates the state of the group of managers, as this one sees it."""
+        if standing != self.standing:
+            self.standing, self._is_standing_new = standing, True
+
+    def _take(self, kind: str, row: Row) -> None:
+        if kind == "task":
+            self._tasks_of[row.get("service", "")][row["id"]] = row
+            self._changed["service"].add(row.get("service", ""))
+        self._rows[kind][row["id"]] = row
+        self._gone[kind].discard(row["id"])
+        # A service's also says how its tasks are, which is known at the end.
+        if kind == "service" or self._write(kind, row):
+            self._changed[kind].add(row["id"])
+
+    def _write(self, kind: str, row: Row) -> bool:
+        """Whether that made a difference."""
+        text, texts = dumps(row), self._texts[kind]
+        is_new = texts.get(row["id"]) != text
+        texts[row["id"]] = text
+        return is_new
+
+    def _forget(self, kind: str, object_id: str) -> None:
+        row = self._rows[kind].pop(object_id, None)
+        if row is None:
+            return
+        self._texts[kind].pop(object_id, None)
+        self._changed[kind].discard(object_id)
+        self._gone[kind].add(object_id)
+        if kind == "service":
+            self._health.pop(object_id, None)
+            self._service_problems.pop(object_id, None)
+        if kind == "task":
+            service_id = row.get("service", "")
+            self._tasks_of[service_id].pop(object_id, None)
+            if not self._tasks_of[service_id]:
+                del self._tasks_of[service_id]
+            self._changed["service"].add(service_id)
+
+    # ---- what tabs are sent
+
+    def changes(self, now: float, *, is_complete: bool = False) -> str:
+        """The changes since the last call, as JSON; empty if there are none.
+
+        `is_complete` checks every service again: some problems only show after a while.
+        """
+        services = self._rows["service"]
+        moved = move_ends(self._rows["volume_claim"].values())
+        for service_id in services if is_complete else self._changed["service"] & services.keys():
+            self._evaluate_service(services[service_id], now, moved)
+        rows: list[str] = []
+        for kind, ids in self._changed.items():
+            known = ids & self._rows[kind].keys()
+            if kind == "service":
+                known = {each for each in known if self._write(kind, self._with_health(each))}
+            texts = [self._texts[kind][each] for each in known]
+            if texts:
+                rows.append(f'"{kind}":[{",".join(texts)}]')
+            ids.clear()
+        gone = {kind: list(ids) for kind, ids in self._gone.items() if ids}
+        self._gone = {kind: set() for kind in ROWS}
+        parts = [f'"set":{{{",".join(rows)}}}'] if rows else []
+        if gone:
+            parts.append(f'"gone":{dumps(gone)}')
+        if self._is_standing_new:
+            parts.append(f'"standing":{dumps(self.standing)}')
+            self._is_standing_new = False
+        self.problems = self._all_problems(now)
+        found = dumps([problem.row() for problem in self.problems])
+        if found != self._problems:
+            self._problems = found
+            parts.append(f'"problems":{found}')
+        return ",".join(parts)
+
+    def snapshot(self) -> str:
+        """Returns the whole view as JSON; at least as new as the last `changes`."""
+        rows = ",".join(f'"{kind}":[{",".join(texts.values())}]' for kind, texts in self._texts.items())
+        return (
+            f'"snapshot":true,"set":{{{rows}}},"standing":{dumps(self.standing)},"problems":{self._problems}'
+        )
+
+    def _with_health(self, service_id: str) -> Row:
+        return {**self._rows["service"][service_id], **self._health[service_id].row()}
+
+    def _evaluate_service(self, service: Row, now: float, moved: Mapping[str, float]) -> None:
+        service_id = service["id"]
+        tasks = self._tasks_of.get(service_id, {}).values()
+        health = problems.health_of(service, tasks, now, moved)
+        if health != self._health.get(service_id):
+            self._health[service_id] = health
+            self._changed["service"].add(service_id)
+        if is_stopped_for_backup(service, health, now):
+            found = None
+        elif service["iteration"] is None:
+            found = problems.service_problem(service, health, now, self._rows["node"])
+            found = with_closed_ports(found, service, tasks)
+        else:
+            found = job_problem(service, health, tasks, now)
+        before = self._service_problems.pop(service_id, None)
+        if found is not None:
+            # What fails again and again does so since the first time.
+            since = found.since if before is None else min(before.since, found.since)
+            self._service_problems[service_id] = replace(found, since=since)
+
+    def _all_problems(self, now: float) -> list[Problem]:
+        nodes = self._rows["node"]
+        lost = [node for node in nodes.values() if node["state"] != "ready"]
+        # Once for all of them: a lost site has many nodes.
+        tasks = self._rows["task"].values() if lost else ()
+        running = Counter(task.get("node") for task in tasks if task["state"] == "running")
+        of_nodes = [problems.node_problem(node, running[node["id"]], now) for node in lost]
+        down = [found for found in of_nodes if found is not None]
+        names = {node["id"]: node["name"] for node in nodes.values()}
+        managers = problems.manager_problems(self.standing, names, {found.id for found in down})
+        services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
+        volumes = volume_problems(services, self._tasks_of, nodes, claims)
+        disks = filter(None, map(problems.disk_problem, nodes.values()))
+        certificates = (problems.certificate_problem(row, now) for row in self._rows["certificate"].values())
+        return problems.sorted_problems(
+            [
+                *managers,
+                *down,
+                *filter(None, map(problems.copy_problem, nodes.values())),
+                *disks,
+                *volumes,
+                *filter(None, map(problems.opened_path_problem, services)),
+                *image_problems(services, self._rows["followed_tag"].values()),
+                *self._backups.problems(now),
+                *filter(None, certificates),
+                *self._service_problems.values(),
+            ]
+        )

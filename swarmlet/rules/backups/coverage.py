@@ -1,0 +1,106 @@
+"""Which data the backups of services cover, and which they do not. For commands, pages and the leader."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Iterator
+from pathlib import PurePosixPath
+
+from swarmlet.api import pb
+from swarmlet.rules.backups.databases import dump_command
+from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.volumes import describe_volumes, local_mounts, volume_names
+
+NO_BACKUP_LABEL = "swarmlet.no-backup"
+"""Of a service: the paths in its containers, separated by commas, whose volumes need no backup."""
+ADVICE = (
+    'Add "backup" below x-swarmlet, or use --backup-cron. '
+    f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
+)
+_REPLICAS_MAX = 100
+
+
+def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
+    """Whether what the service writes at that path counts as data: it has not said that it can do without."""
+    placement = spec.task_template.placement
+    is_unpinned = placement.HasField("pin_volumes") and not placement.pin_volumes
+    if (is_unpinned or placement.sticky_volumes) and not spec.HasField("backup"):
+        return False
+    marked = spec.labels.get(NO_BACKUP_LABEL, "").split(",")
+    return posixpath.normpath(target) not in (posixpath.normpath(path.strip()) for path in marked)
+
+
+def data_volumes(service: pb.Service) -> set[str]:
+    """Returns the names of the service's volumes that need a backup, unless they are `without_data`."""
+    mounts = local_mounts(service.spec.task_template)
+    return _names(service, [m for m in mounts if not m.read_only and needs_backup(service.spec, m.target)])
+
+
+def without_data(folders: Iterable[pb.ProjectFolder]) -> set[str]:
+    """Returns the project folders to which no task has written, given the copies of all nodes."""
+    copies = list(folders)
+    return {each.name for each in copies} - {each.name for each in copies if each.is_written}
+
+
+def saved_volumes(service: pb.Service) -> set[str]:
+    """Returns the names of the volumes that the service's backup saves. A dump is of its first replica."""
+    mounts = local_mounts(service.spec.task_template) if service.spec.HasField("backup") else []
+    if dump_command(service.spec.backup):
+        return _names(service, [m for m in mounts if not (m.read_only or is_folder(m))], replicas=1)
+    return _names(service, mounts)
+
+
+def unsaved_volumes(
+    services: Iterable[pb.Service], copies: Iterable[pb.Volume], nodes: Iterable[pb.Node]
+) -> dict[str, list[str]]:
+    """Returns the volumes that need a backup and have none, by service. `copies` adds the unnamed ones."""
+    by_name = {service.spec.name: service for service in services}
+    saved = {name for service in by_name.values() for name in saved_volumes(service)}
+    saved |= without_data(folder for node in nodes for folder in node.description.volumes.folders)
+    unsaved = {name: data_volumes(service) - saved for name, service in by_name.items()}
+    for copy in copies:
+        spec = by_name.get(copy.unnamed.service, pb.Service()).spec
+        is_kept = spec.name and copy.HasField("claim") and needs_backup(spec, copy.unnamed.target)
+        if is_kept and not spec.HasField("backup"):
+            unsaved[spec.name].add(copy.name)
+    return {service: sorted(names) for service, names in sorted(unsaved.items()) if names}
+
+
+def unsaved_warnings(unsaved: dict[str, list[str]]) -> list[str]:
+    lines = [f"no backup of the {describe_volumes(names)} of {service}" for service, names in unsaved.items()]
+    return [*lines[:-1], f"{lines[-1]}.\n{ADVICE}"] if lines else []
+
+
+def inner_volumes(spec: pb.ServiceSpec, task: pb.Task) -> Iterator[tuple[str, str]]:
+    """Yields the volumes that the task's image declares inside a named one: each name, and a warning."""
+    mounts = task.spec.container_spec.mounts
+    named = [mount for mount in local_mounts(task.spec) if not mount.read_only]
+    for volume in task.status.container_status.unnamed_volumes:
+        outer = mount_with(mounts, volume.target)
+        is_inside = outer in named and PurePosixPath(outer.target) != PurePosixPath(volume.target)
+        if is_inside and needs_backup(spec, volume.target):
+            reason = (
+                f"what {spec.name} writes to {volume.target} is not in the volume at {outer.target}, but in "
+                f"one without a name that its image declares there. Mount the named volume at {volume.target}"
+            )
+            yield volume.name, reason
+
+
+def mount_with(mounts: Iterable[pb.Mount], path: str) -> pb.Mount:
+    """Returns the innermost mount that has the path; an empty one if there is none."""
+    around = (mount for mount in mounts if PurePosixPath(path).is_relative_to(mount.target))
+    return max(around, key=lambda mount: len(PurePosixPath(mount.target).parts), default=pb.Mount())
+
+
+def _names(service: pb.Service, mounts: list[pb.Mount], replicas: int = 0) -> set[str]:
+    """Returns the volumes' names for all replicas, with templates expanded."""
+    if not any("{{" in mount.source for mount in mounts):
+        return {mount.source for mount in mounts}
+    spec, names = service.spec, set()
+    for slot in range(min(replicas or spec.mode.replicated.replicas or 1, _REPLICAS_MAX)):
+        task = pb.Task(
+            slot=slot + 1, service_id=service.id, service_name=spec.name, service_labels=spec.labels
+        )
+        task.spec.container_spec.mounts.extend(mounts)
+        names.update(volume_names(task))
+    return names

@@ -1,0 +1,113 @@
+"""Reads a database's dump, and what its client says, as they pass by: a restore is checked against both."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+LINE_BYTES_MAX = 4 << 20
+"""Dumps put a longer row on a line of its own, so its start is enough."""
+TABLES_MAX = 200_000
+_END_BYTES = 1000
+_NAME = rb'(?:"[^"]*"|[^ "])+'
+_COPY = re.compile(rb"COPY (%b) .*FROM stdin;" % _NAME)
+_MYSQL_TABLE = re.compile(rb"-- Dumping data for table (`.*`)")
+_SQL_ERROR = re.compile(rb"(psql:\S* )?(ERROR|FEHLER|ERREUR|ERRORE)\b")
+# What a new server has already: the dump goes on to set them up all the same.
+_HARMLESS = re.compile(rb'ERROR: +((role|database) ".*" already exists|current user cannot be dropped)$')
+
+
+class _Lines:
+    def __init__(self) -> None:
+        self._rest = b""
+
+    def feed(self, data: bytes) -> None:
+        *lines, rest = data.split(b"\n")
+        for line in lines:
+            self._take(self._rest + line)
+            self._rest = b""
+        if len(self._rest) < LINE_BYTES_MAX:
+            self._rest += rest
+
+    def _take(self, line: bytes) -> None:
+        raise NotImplementedError
+
+
+@dataclass
+class Table:
+    selection: bytes
+    """The dump's own line that selects the table's database."""
+    name: bytes
+    """As the dump quotes it."""
+    rows: int = 0
+
+
+class DumpContents(_Lines):
+    """The tables in a dump of `rules.backups.databases`, with their numbers of rows."""
+
+    def __init__(self, database: str) -> None:
+        super().__init__()
+        self.tables: list[Table] = []
+        self.end = b""
+        self._is_postgres = database == "postgres"
+        self._selection = b""
+        self._is_announced = False
+        self._table: Table | None = None
+
+    def feed(self, data: bytes) -> None:
+        self.end = (self.end + data[-_END_BYTES:])[-_END_BYTES:]
+        super().feed(data)
+
+    def count_queries(self) -> bytes:
+        """Returns SQL that prints the number of rows of each table."""
+        lines, selection = [], b""
+        for table in self.tables:
+            if table.selection != selection:
+                lines.append(selection := table.selection)
+            lines.append(b"SELECT COUNT(*) FROM %b;" % table.name)
+        return b"\n".join([*lines, b""])
+
+    def _take(self, line: bytes) -> None:
+        if self._table is None:
+            self._take_statement(line)
+        elif line == b"\\." if self._is_postgres else line.startswith((b"UNLOCK TABLES;", b"-- ")):
+            self._table = None
+            self._take_statement(line)
+        else:
+            self._table.rows += 1 if self._is_postgres else _inserted_rows(line)
+
+    def _take_statement(self, line: bytes) -> None:
+        if line.startswith(b"\\connect " if self._is_postgres else b"USE `"):
+            self._selection = line
+        elif line.startswith(b"-- Data for Name: "):
+            self._is_announced = True
+        elif found := (self._is_announced and _COPY.fullmatch(line)) or _MYSQL_TABLE.fullmatch(line):
+            self._is_announced = False
+            self._table = Table(self._selection, found[1])
+            if len(self.tables) < TABLES_MAX:
+                self.tables.append(self._table)
+
+
+class ClientErrors(_Lines):
+    """The standard error of a restore command. psql exits with 0 after errors in SQL, unless told not to."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first_error = b""
+        self.end = b""
+        """Without the harmless errors."""
+
+    def _take(self, line: bytes) -> None:
+        if line.strip() and not _HARMLESS.search(line):
+            self.end = (self.end + line + b"\n")[-_END_BYTES:]
+            if not self.first_error and _SQL_ERROR.match(line):
+                self.first_error = line[:_END_BYTES]
+
+
+def _inserted_rows(line: bytes) -> int:
+    """Counts the rows on a line of an INSERT: MySQL writes them on one line, MariaDB on one each."""
+    values = line.partition(b" VALUES")[2].lstrip() if line.startswith(b"INSERT INTO ") else line
+    if not values.startswith(b"("):
+        return 0
+    outside_of_strings = values.replace(b"\\\\", b"").replace(b"\\'", b"").split(b"'")[::2]
+    return 1 + b"".join(outside_of_strings).count(b"),(")

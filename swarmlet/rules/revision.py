@@ -1,0 +1,149 @@
+"""Decides whether a task matches its service's current spec or has to be replaced, and whether a
+gate holds that spec back (`manager.orchestrator.gate`).
+
+Shared by all that have to come to the same result: the manager, which replaces tasks, and what waits for it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from copy import deepcopy
+from datetime import datetime
+from hashlib import sha256
+
+from swarmlet.api import pb
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.port_targets import ports_of_task, serves
+from swarmlet.rules.routes.spec import target_ports
+
+IN_PROGRESS = "update in progress"
+
+
+class Revision:
+    """What the tasks of a service should look like now; made per plan, remembers comparisons."""
+
+    def __init__(self, service: pb.Service, node_of: Callable[[str], pb.Node | None]) -> None:
+        self._template = service.spec.task_template
+        self._endpoint = service.spec.endpoint_spec
+        self._node_of = node_of
+        self._verdicts: dict[bytes, tuple[bool, bool]] = {}
+
+    def is_outdated(self, task: pb.Task) -> bool:
+        """Whether the task has to be replaced to match the service.
+
+        Not so when only the placement changed and the task's node satisfies the new one, or when its own
+        ports serve all that is published now.
+        """
+        template = self._template
+        if task.spec != template:
+            differs, only_in_placement = self._compare(task.spec, template)
+            node = self._node_of(task.node_id) if only_in_placement and task.node_id else None
+            if differs and (node is None or not node_matches(template.placement.constraints, node)):
+                return True
+        desired = self._endpoint
+        return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
+
+    def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:
+        """Returns whether the specs differ, and whether they are equal apart from their placement.
+
+        Credentials and the swarm's defaults do not count.
+        """
+        key = spec.SerializeToString(deterministic=True)
+        verdict = self._verdicts.get(key)
+        if verdict is None:
+            mine, desired = pb.TaskSpec(), pb.TaskSpec()
+            mine.CopyFrom(spec)
+            desired.CopyFrom(template)
+            for copy in (mine, desired):
+                copy.container_spec.ClearField("pull_auth")
+                if spec.has_default_log_driver and not (
+                    template.log_driver.name or template.log_driver.options
+                ):
+                    copy.ClearField("log_driver")
+                    copy.ClearField("has_default_log_driver")
+            differs = mine != desired
+            for copy in (mine, desired):
+                copy.ClearField("placement")
+            verdict = self._verdicts[key] = (differs, mine == desired)
+        return verdict
+
+
+def _waits_for_removed_route(task: pb.Task, desired: pb.EndpointSpec) -> bool:
+    """Whether the task has never run, and would first have to open a port that no route leads to any more."""
+    own = task.endpoint.spec.routes
+    if not own or task.HasField("running_since") or task.status.state == pb.TASK_STATE_RUNNING:
+        return False
+    return not target_ports(own) <= target_ports(desired.routes)
+
+
+def revision_digest(spec: pb.ServiceSpec) -> bytes:
+    """Returns a digest of the settings whose change starts a rollout.
+
+    They are hashed as JSON, since protobuf's encoding may differ between managers.
+    """
+    # Slow to import for commands.
+    from google.protobuf.json_format import MessageToDict
+
+    template = deepcopy(spec.task_template)
+    template.ClearField("placement")
+    template.container_spec.ClearField("pull_auth")
+    parts = [MessageToDict(message) for message in (template, *spec.pre_start.steps)]
+    ports = ports_of_task(spec.endpoint_spec)
+    return sha256(json.dumps([parts, ports], sort_keys=True).encode()).digest()
+
+
+def is_rotation(service: pb.Service, spec: pb.ServiceSpec) -> bool:
+    """Whether `spec` has only other data of secrets than a revision that has passed its pre_start steps.
+
+    The steps are not run again for that: the database that they need may be restarting for the same secret.
+    """
+    gate, digest = service.gate, revision_digest(service.spec)
+    return (
+        gate.stage != pb.ROLLOUT_STAGE_PRE_START
+        and digest in (gate.digest, gate.rotation_digest)
+        and digest != revision_digest(spec)
+        and revision_digest(_without_secret_ids(service.spec)) == revision_digest(_without_secret_ids(spec))
+    )
+
+
+def without_version_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    """A copy that is the same for all data of its secrets and configs."""
+    copy = _without_secret_ids(spec)
+    for config in copy.task_template.container_spec.configs:
+        config.ClearField("config_id")
+    return copy
+
+
+def _without_secret_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    copy = deepcopy(spec)
+    for secret in copy.task_template.container_spec.secrets:
+        secret.ClearField("secret_id")
+    return copy
+
+
+def has_gates(spec: pb.ServiceSpec) -> bool:
+    return bool(spec.canary.tasks or spec.pre_start.steps)
+
+
+def is_unseen(service: pb.Service) -> bool:
+    """Whether the orchestrator has yet to decide if the present spec is held back."""
+    is_gated = service.HasField("gate") or has_gates(service.spec)
+    return is_gated and service.gate.spec_version != service.spec_version
+
+
+def is_held_back(service: pb.Service) -> bool:
+    """Whether the newest revision has yet to pass its pre_start steps or its canaries."""
+    return service.gate.stage != pb.ROLLOUT_STAGE_RELEASED
+
+
+def release(service: pb.Service, now: datetime) -> None:
+    """Lets the newest revision spread to all tasks."""
+    gate, status = service.gate, service.update_status
+    was_stopped = is_held_back(service) and status.state in (pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_PAUSED)
+    gate.CopyFrom(pb.RolloutGate(spec_version=gate.spec_version, digest=gate.digest))
+    if was_stopped:
+        if status.state == pb.UPDATE_STATE_PAUSED:
+            # What has failed so far is known to the user, and does not count.
+            status.started_at.FromDatetime(now)
+        status.state, status.message = pb.UPDATE_STATE_UPDATING, IN_PROGRESS

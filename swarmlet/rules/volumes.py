@@ -1,0 +1,150 @@
+"""Which of a task's volumes exist on one node only, and their names. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.ids import id_from
+from swarmlet.rules.project_files import is_folder
+
+LOCAL_DRIVERS = ("", "local")
+LOST = " (lost)"
+"""After the hostname in a claim of a restored swarm, so that it never follows to a new host of that name."""
+SHARED = 1
+"""The replica whose claim also counts for all tasks that do not need a volume of their own."""
+NAME_LENGTH_MAX = 255
+NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
+ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+"""The name that an engine gives a volume without one."""
+
+_NAMES_MAX = 20
+_NOT_ON_A_DISK = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|fuse\..*|9p|virtiofs|tmpfs")
+_OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
+
+
+class VolumeKey(NamedTuple):
+    """What is claimed: a volume, or one replica's own volume of that name."""
+
+    name: str
+    replica: int = SHARED
+
+    @property
+    def claim_id(self) -> str:
+        return id_from("volume-claim", self.name, str(self.replica))
+
+
+def expected_node_id(hostname: str) -> str:
+    """Returns the node id in a claim for a host that has not joined yet. No node ever has it."""
+    return id_from("expected-node", hostname)
+
+
+def is_moving(claim: pb.VolumeClaim) -> bool:
+    return pb.VOLUME_MOVE_STATE_NONE < claim.move.state < pb.VOLUME_MOVE_STATE_DONE
+
+
+def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
+    """The mark on the node's copy of the volume, if the node reports that copy as superseded."""
+    return next((mark for mark in node.description.volumes.superseded if mark.name == name), None)
+
+
+def reported_folder(node: pb.Node, name: str) -> pb.ProjectFolder | None:
+    return next((folder for folder in node.description.volumes.folders if folder.name == name), None)
+
+
+def describe_mark(mark: pb.VolumeMark) -> str:
+    """Returns a text like "superseded by the copy on worker2 at 2026-03-01 12:00 UTC"."""
+    by = f" by the copy on {mark.successor}" if mark.successor else ""
+    at = f" at {mark.since.ToDatetime():%Y-%m-%d %H:%M} UTC" if mark.HasField("since") else ""
+    return f"superseded{by}{at}"
+
+
+def is_local(driver: pb.Driver) -> bool:
+    """Whether the data is on the node's own disk; the local driver mounts network shares too."""
+    options = driver.options
+    is_remote = "addr=" in options.get("o", "") or _NOT_ON_A_DISK.fullmatch(options.get("type", ""))
+    return driver.name in LOCAL_DRIVERS and not is_remote
+
+
+def local_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
+    """The mounts of named local volumes that a task's replacement would look for too."""
+    return [
+        mount
+        for mount in spec.container_spec.mounts
+        if mount.type == pb.MOUNT_TYPE_VOLUME
+        and mount.source
+        and is_local(mount.volume_options.driver_config)
+        and not ("{{" in mount.source and _OF_ONE_TASK.search(mount.source))
+    ]
+
+
+def written_volumes(spec: pb.TaskSpec) -> list[str]:
+    """The names, with templates unexpanded, of the local volumes that a task may write to.
+
+    Not the folders of a project: replicas and services are meant to share those.
+    """
+    return sorted({m.source for m in local_mounts(spec) if not m.read_only and not is_folder(m)})
+
+
+def volume_argument(claim: pb.VolumeClaimSpec) -> str:
+    """Returns how the commands of `volume` name a claimed volume, for example "--replica 2 data"."""
+    return claim.name if claim.replica == SHARED else f"--replica {claim.replica} {claim.name}"
+
+
+def describe_volumes(names: Collection[str]) -> str:
+    """Returns a text like "volumes data, logs"."""
+    shown = sorted(names)[:_NAMES_MAX]
+    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+    return f"volume{'s' * (len(names) > 1)} {', '.join(shown)}{more}"
+
+
+def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
+    """The task's local volumes, under the placement that its service has now.
+
+    Replicas that may not share a node cannot share a volume: each has its own, under the same name.
+    """
+    is_apart = placement.max_replicas == 1 and task.slot > 0 and not task.HasField("job_iteration")
+    keys: dict[VolumeKey, None] = {}
+    for mount in local_mounts(task.spec):
+        replica = task.slot if is_apart and ".Task.Slot" not in mount.source else SHARED
+        # The node rejects a task whose template fails.
+        with suppress(InvalidArgument):
+            keys[VolumeKey(_expanded(mount.source, task), replica)] = None
+    return [*keys, *(VolumeKey(volume.name) for volume in task.unnamed_volumes)]
+
+
+def has_mounts(task: pb.Task) -> bool:
+    return bool(task.spec.container_spec.mounts or task.unnamed_volumes)
+
+
+def inherits_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
+    """Whether the task passes its volumes without a name on to the next one of its slot.
+
+    Not by the swarm's default: that would bind every service whose image declares a volume to one node.
+    """
+    return placement.pin_volumes and task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
+
+
+def volume_names(task: pb.Task) -> list[str]:
+    if not has_mounts(task):
+        return []
+    return [key.name for key in volume_keys(task, task.spec.placement)]
+
+
+def written_names(task: pb.Task) -> list[str]:
+    """The local volumes that the task may write to."""
+    with suppress(InvalidArgument):
+        return [_expanded(name, task) for name in written_volumes(task.spec)]
+    return []
+
+
+def _expanded(source: str, task: pb.Task) -> str:
+    if "{{" not in source:
+        return source
+    from swarmlet.api.tasktemplates import context_for, expand
+
+    return expand(source, context_for(task, "", pb.Platform()), "mount source")

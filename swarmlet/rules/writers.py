@@ -1,0 +1,106 @@
+"""When a service would have a second task that writes to one local volume, and what users are told. Pure.
+
+With `single_writer` that is refused. Without the setting it gets a warning; set to false, it is intended.
+"""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.modes import is_global
+from swarmlet.rules.volumes import describe_volumes, written_volumes
+
+_RISK = "which can destroy a database"
+_CHOICE = (
+    "--single-writer (single_writer: true below x-swarmlet) refuses this; "
+    "--single-writer=false says that it is intended"
+)
+
+
+def shared_by_tasks(spec: pb.ServiceSpec) -> list[str]:
+    """The local volumes that several tasks of the service may write to on one node."""
+    if spec.task_template.placement.max_replicas == 1 or not _concurrency(spec.mode):
+        return []
+    names = written_volumes(spec.task_template)
+    # Concurrent runs of a job have the same slots.
+    return names if _has_concurrent_runs(spec.mode) else [n for n in names if ".Task.Slot" not in n]
+
+
+def single_writer_refusal(spec: pb.ServiceSpec) -> str:
+    """Why a single writer cannot have this spec; empty if it can. The spec's own setting does not count."""
+    if is_global(spec.mode):
+        names, cause = written_volumes(spec.task_template), "a task on every node"
+        remedy = "use one replica"
+    else:
+        names, cause = shared_by_tasks(spec), _concurrency(spec.mode)
+        remedy = "give each replica its own, such as data-{{.Task.Slot}}"
+    if not names:
+        return ""
+    return (
+        f"service {spec.name} is the single writer of {describe_volumes(names)}, and cannot have {cause}: "
+        f"{remedy}, or allow several writers with --single-writer=false"
+    )
+
+
+def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec) -> str:
+    """Why a single writer cannot go back to that spec, even to one from before it had the setting."""
+    is_single = any(spec.task_template.placement.single_writer for spec in (current, previous))
+    return single_writer_refusal(previous) if is_single else ""
+
+
+def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    """Returns a warning if the change gives a volume a second writer without saying so; else empty."""
+    known = shared_by_tasks(before) if before is not None else []
+    names = [name for name in shared_by_tasks(spec) if name not in known]
+    if not names or spec.task_template.placement.HasField("single_writer"):
+        return ""
+    return (
+        f"with {_concurrency(spec.mode)}, several tasks of service {spec.name} may write to the same local "
+        f"{describe_volumes(names)}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica "
+        f"its own. {_CHOICE}"
+    )
+
+
+def allows_writers(spec: pb.ServiceSpec) -> bool:
+    """Whether the service says that several writers are intended."""
+    placement = spec.task_template.placement
+    return placement.HasField("single_writer") and not placement.single_writer
+
+
+def rerun_refusal(spec: pb.ServiceSpec) -> str:
+    """Why `service run` needs a command for this service; empty if it needs none."""
+    names = written_volumes(spec.task_template)
+    if not names or not spec.task_template.placement.single_writer:
+        return ""
+    return (
+        f"service {spec.name} is the single writer of {describe_volumes(names)}, and without a command this "
+        f'would start its program a second time: give one, as in "swarmlet service run {spec.name} sh"'
+    )
+
+
+def rerun_warning(spec: pb.ServiceSpec) -> str:
+    """The warning for `service run` without a command while a task of the service runs; may be empty."""
+    names = written_volumes(spec.task_template)
+    if not names or spec.task_template.placement.HasField("single_writer"):
+        return ""
+    return (
+        f"without a command, this starts the program of service {spec.name} a second time on its "
+        f"{describe_volumes(names)}, {_RISK}. {_CHOICE}"
+    )
+
+
+def _concurrency(mode: pb.ServiceMode) -> str:
+    """The setting that lets several tasks run on one node, in words; empty if there is none."""
+    replicated, job = mode.replicated, mode.replicated_job
+    if _has_concurrent_runs(mode):
+        return "concurrent runs"
+    if replicated.autoscale.max > 1:
+        return f"autoscaling to {replicated.autoscale.max} replicas"
+    if replicated.replicas > 1:
+        return f"{replicated.replicas} replicas"
+    tasks = min(job.max_concurrent, job.total_completions or job.max_concurrent)
+    return f"{tasks} concurrent tasks" if tasks > 1 else ""
+
+
+def _has_concurrent_runs(mode: pb.ServiceMode) -> bool:
+    schedules = (mode.replicated_job.schedule, mode.global_job.schedule)
+    return any(schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW for schedule in schedules)

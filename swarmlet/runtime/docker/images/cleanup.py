@@ -1,0 +1,228 @@
+"""Removes images when the engine's disk fills up, least recently used first.
+
+Only images that this node has pulled for a task are removed. An image stays while a container uses it, if
+somebody has tagged it, and if a service that has a task here needs it for a restart or a rollback.
+Containers of ended tasks give way only if the disk is still too full without all other images.
+The leader decides on pushed images, since it knows where their other copies are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.pushed_images import is_pushed
+from swarmlet.registry.reference import with_tag
+from swarmlet.rules.disks import thresholds, used_percent
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_ID_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.images.disk import EngineDisk
+from swarmlet.runtime.docker.images.image_records import ImageRecords
+from swarmlet.util.files import replace_file
+from swarmlet.util.task_set import run_to_completion
+
+CHECK_SECONDS = 10.0
+_FORGET_SECONDS = 3600.0
+
+_log = structlog.get_logger(__name__)
+
+
+class ImageCleanup:
+    """Does nothing until `run` is called."""
+
+    def __init__(
+        self, engine: Engine, disk: EngineDisk, *, owner: str, remove_task: Callable[[str], Awaitable[None]]
+    ) -> None:
+        self._engine = engine
+        self._disk = disk
+        self._owner = owner
+        self._remove_task = remove_task
+        self._records = ImageRecords()
+        self._path: Path | None = None
+        self._saved = b""
+        self._preparing: Counter[tuple[str, str]] = Counter()
+        """Service ids and image names of the tasks that have no container yet."""
+        self._cleaning = asyncio.Lock()
+        self._saving = asyncio.Lock()
+        self._wake = asyncio.Event()
+        self.ended_tasks: set[str] = set()
+        """Tasks whose containers are only kept for their logs."""
+        self.removed_images = 0
+
+    def load(self, path: Path) -> None:
+        self._path, self._records = path, ImageRecords.load(path)
+        self._saved = self._records.dump()
+
+    def configure(self, settings: pb.ImageCleanup) -> None:
+        if settings != self._records.settings:
+            self._records.settings.CopyFrom(settings)
+            self._wake.set()
+
+    async def run(self, disk_changed: Callable[[], None]) -> None:
+        """Checks the disk regularly and after every pull, until it is cancelled. Call `load` first."""
+        loop = asyncio.get_running_loop()
+        forget_at = loop.time()
+        while True:
+            self._wake.clear()
+            try:
+                if loop.time() >= forget_at:
+                    await self._forget()
+                    forget_at = loop.time() + _FORGET_SECONDS
+                await self.clean()
+                if self._disk.report(await self._disk.measure()):
+                    disk_changed()
+            except SwarmletError as error:
+                _log.debug("cannot check the engine's disk", error=str(error))
+            await self._save()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wake.wait(), CHECK_SECONDS)
+
+    @contextmanager
+    def using(self, service_id: str, image: str) -> Iterator[None]:
+        """Keeps a task's image until the end of the block, in which its container is created."""
+        self._preparing[service_id, image] += 1
+        try:
+            yield
+        finally:
+            self._preparing -= Counter([(service_id, image)])
+
+    async def provide(self, task: pb.Task, image: str, pull: Callable[[], Awaitable[None]]) -> None:
+        """Calls `pull`, with room for the image if that can be made, and records what it has brought."""
+        if self._path is None:
+            await pull()
+            return
+        before = await self._engine.image_id(image)
+        rollback_id = None
+        if task.HasField("rollback_image"):
+            rollback_id = task.rollback_image and await self._engine.image_id(task.rollback_image)
+        if rollback_id:
+            # Before room is made for the new image.
+            self._records.used_by(task.service_id, before or rollback_id, rollback_id)
+        if not before:
+            await self.clean()
+        try:
+            await pull()
+        except TaskRejected as error:
+            if "no space left on device" not in str(error).lower() or not await self.clean(everything=True):
+                raise
+            await pull()
+        image_id = await self._engine.image_id(image)
+        if not image_id:
+            return
+        if task.one_off:
+            # The image of a pre_start step may be another program's, or that of a release that never starts.
+            self._records.used(image_id)
+        else:
+            self._records.used_by(task.service_id, image_id, rollback_id)
+        if image_id != before and not is_pushed(image):
+            tags = self._records.pulled.setdefault(image_id, [])
+            if "@" not in image and with_tag(image) not in tags:
+                tags.append(with_tag(image))
+            self._wake.set()
+        await self._save()
+
+    def task_ended(self, task_id: str, image_id: str) -> None:
+        self.ended_tasks.add(task_id)
+        self._records.used(image_id)
+
+    async def clean(self, *, everything: bool = False) -> bool:
+        """Removes images if the disk is too full, or all that may go. Returns whether it has removed any."""
+        if self._records.settings.disabled or not self._records.pulled:
+            return False
+        high, low = (-1, -1) if everything else thresholds(self._records.settings)
+        async with self._cleaning:
+            before = self.removed_images
+            for with_ended_tasks in (False, True):
+                if await self._is_above(high):
+                    await self._clean_down_to(low, with_ended_tasks=with_ended_tasks)
+            return self.removed_images > before
+
+    async def _clean_down_to(self, percent: int, *, with_ended_tasks: bool) -> None:
+        # One at a time, from a new list: tasks come and go meanwhile.
+        tried: set[str] = set()
+        while not self._records.settings.disabled and await self._is_above(percent):
+            unneeded = await self._unneeded(with_ended_tasks=with_ended_tasks)
+            image_id = next((each for each in unneeded if each not in tried), None)
+            if image_id is None:
+                return
+            tried.add(image_id)
+            try:
+                await self._remove(image_id, unneeded[image_id])
+            except EngineRefused as error:
+                _log.debug("cannot remove an image", image=image_id, error=str(error))
+
+    async def _unneeded(self, *, with_ended_tasks: bool) -> dict[str, list[str]]:
+        """The images that may go, least recently used first, each with the ended tasks that hold it."""
+        # Before the containers: a task that stops preparing meanwhile has its container by then.
+        preparing = set(self._preparing)
+        containers = await self._engine.call(APIClient.containers, all=True)
+        preparing |= self._preparing.keys()
+        needed = {await self._engine.image_id(image) for _, image in preparing}
+        service_ids = {service_id for service_id, _ in preparing}
+        holders: dict[str, list[str]] = {}
+        for container in containers:
+            labels = container.get("Labels") or {}
+            task_id = labels.get(TASK_ID_LABEL, "") if labels.get(OWNER_LABEL) == self._owner else ""
+            service_ids.add(labels.get(SERVICE_ID_LABEL, ""))
+            if with_ended_tasks and task_id in self.ended_tasks:
+                holders.setdefault(container["ImageID"], []).append(task_id)
+            else:
+                needed.add(container["ImageID"])
+        needed |= self._records.needed_by(service_ids)
+        return {each: holders.get(each, []) for each in self._records.pulled if each not in needed}
+
+    async def _remove(self, image_id: str, ended_tasks: list[str]) -> None:
+        image = await self._engine.find(APIClient.inspect_image, image_id)
+        if image is not None and _tags(image) <= set(self._records.pulled.get(image_id, ())):
+            for task_id in ended_tasks:
+                await self._remove_task(task_id)
+            names = [*_tags(image), *(image.get("RepoDigests") or ())]
+            # Never by force. The image goes with its last name.
+            for name in (*names, image_id):
+                if await self._engine.image_id(name) == image_id:
+                    await self._engine.call_long(APIClient.remove_image, name)
+            self.removed_images += 1
+            _log.info("removed an image to free disk space", image=next(iter(names), image_id))
+        self._records.pulled.pop(image_id, None)
+
+    async def _forget(self) -> None:
+        """Drops the records of what others have removed."""
+        known = set(self._records.pulled)
+        if not known and not self._records.services:
+            return
+        current = await self._engine.call(APIClient.images, quiet=True, all=True)
+        service_ids = {service_id for service_id, _ in self._preparing}
+        service_ids.update(
+            each["Labels"].get(SERVICE_ID_LABEL, "") for each in await self._engine.containers()
+        )
+        self._records.keep_only({*current, *(self._records.pulled.keys() - known)}, service_ids)
+
+    async def _is_above(self, percent: int) -> bool:
+        disk = await self._disk.measure_images()
+        return disk is not None and used_percent(disk) > percent
+
+    async def _save(self) -> None:
+        async with self._saving:
+            content = self._records.dump()
+            if self._path is None or content == self._saved:
+                return
+            try:
+                await run_to_completion(asyncio.to_thread(replace_file, self._path, [content]))
+                self._saved = content
+            except OSError as error:
+                _log.warning("cannot save which images were pulled", path=str(self._path), error=str(error))
+
+
+def _tags(image: Json) -> set[str]:
+    """Returns the image's tags, without the digests that containerd's image store lists among them."""
+    return {tag for tag in image.get("RepoTags") or () if "@" not in tag}

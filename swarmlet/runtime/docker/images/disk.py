@@ -1,0 +1,73 @@
+"""The free space on an engine's disk: measured often, reported to the managers seldom."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.rules.disks import NEARLY_FULL_PERCENT, used_percent
+from swarmlet.runtime.docker.api.engine import Json
+from swarmlet.runtime.docker.images.image_store import image_directory
+
+REPORT_STEP_PERCENT = 2
+"""Smaller changes are not reported: each report is a write on all managers."""
+
+_log = structlog.get_logger(__name__)
+
+
+class EngineDisk:
+    def __init__(self, info: Callable[[], Awaitable[Json]]) -> None:
+        self._info = info
+        self._located: tuple[Json, str] | None = None
+        self.reported: pb.Disk | None = None
+        """For the node's description."""
+
+    async def measure(self) -> pb.Disk | None:
+        """The fuller of the disks of volumes and of images; None if this host can see neither.
+
+        Raises EngineUnavailable.
+        """
+        directories = {(await self._info()).get("DockerRootDir", ""), await self._image_directory()}
+        disks = [disk for each in sorted(directories) if (disk := await self._measure(each)) is not None]
+        return max(disks, key=used_percent, default=None)
+
+    async def measure_images(self) -> pb.Disk | None:
+        """Measures the disk on which removing images frees space, like `measure`."""
+        return await self._measure(await self._image_directory())
+
+    async def _image_directory(self) -> str:
+        info = await self._info()
+        # The description is a new object once the engine has restarted.
+        if self._located is None or self._located[0] is not info:
+            self._located = info, await asyncio.to_thread(image_directory, info)
+        return self._located[1]
+
+    async def _measure(self, directory: str) -> pb.Disk | None:
+        try:
+            found = await asyncio.to_thread(os.statvfs, directory)
+        except OSError as error:
+            _log.debug("cannot measure the engine's disk", directory=directory, error=str(error))
+            return None
+        disk = pb.Disk(size_bytes=found.f_blocks * found.f_frsize, free_bytes=found.f_bavail * found.f_frsize)
+        # A disk that hovers around the limit stays nearly full.
+        margin = REPORT_STEP_PERCENT if self.reported is not None and self.reported.nearly_full else 0
+        disk.nearly_full = used_percent(disk) >= NEARLY_FULL_PERCENT - margin
+        return disk
+
+    def report(self, disk: pb.Disk | None) -> bool:
+        """Makes `disk` the reported one if it differs enough; returns whether it does."""
+        old = self.reported
+        if old is None or disk is None:
+            differs = old is not disk
+        else:
+            step_bytes = disk.size_bytes * REPORT_STEP_PERCENT / 100
+            differs = (
+                old.nearly_full != disk.nearly_full or abs(old.free_bytes - disk.free_bytes) > step_bytes
+            )
+        if differs:
+            self.reported = disk
+        return differs

@@ -1,0 +1,1 @@
+"""The engine's networks, for tasks and for standalone containers."""

@@ -1,0 +1,97 @@
+"""Checks a task's named volumes on the engine: their options, their marks, and their other writers.
+
+The engine creates a missing volume with a container, but uses an existing one whatever its options are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.rules.volumes import describe_mark, written_names
+from swarmlet.runtime.base import TaskRejected
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.config import TASK_NAME_LABEL
+from swarmlet.runtime.docker.volumes.volume_files import read_mark
+
+_LOCAL = "local"
+_log = structlog.get_logger(__name__)
+
+
+async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
+    """Checks the options of existing volumes before a container is created with these mounts.
+
+    Raises TaskRejected. A volume with other options is removed if it is unused and has no data of its own. A
+    mount without options takes any volume: somebody may have created it by hand.
+    """
+    for mount in mounts:
+        driver = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
+        name, desired = mount.get("Source"), driver.get("Options")
+        if mount["Type"] != "volume" or not name or not desired:
+            continue
+        volume = await engine.find(APIClient.inspect_volume, name)
+        if volume is None:
+            continue
+        current = volume.get("Options") or {}
+        # Of a plugin's volume that was created on another node, this engine knows no options.
+        if current == desired or (not current and volume["Driver"] != _LOCAL):
+            continue
+        is_only_a_mount = volume["Driver"] == _LOCAL and "device" in current
+        if not (is_only_a_mount and await _remove(engine, name)):
+            raise TaskRejected(_conflict(name, current, desired, is_only_a_mount=is_only_a_mount))
+
+
+async def reject_superseded(engine: Engine, names: Iterable[str]) -> None:
+    """Raises TaskRejected if one of these volumes is marked: the swarm's state may be older than the mark."""
+    for name in names:
+        volume = await engine.find(APIClient.inspect_volume, name)
+        if volume is not None and (mark := await asyncio.to_thread(read_mark, volume)) is not None:
+            raise TaskRejected(
+                f'volume {name} on this node was {describe_mark(mark)}: see "swarmlet volume ls"'
+            )
+
+
+async def other_writer(engine: Engine, task: pb.Task) -> str:
+    """The name of another running replica of the task's service that writes to one of its volumes, or "".
+
+    The engine also knows those that the agent does not: of an earlier swarm, or of a lost state directory.
+    """
+    replica = re.compile(rf"{re.escape(task.service_name)}\.\d+\.(?!{task.id})\w+")
+    for volume in written_names(task):
+        for container in await engine.call(APIClient.containers, filters={"volume": volume}):
+            name = str((container.get("Labels") or {}).get(TASK_NAME_LABEL, ""))
+            writes = any(mount.get("Name") == volume and mount.get("RW") for mount in container["Mounts"])
+            if writes and replica.fullmatch(name):
+                return name
+    return ""
+
+
+async def _remove(engine: Engine, name: str) -> bool:
+    """Removes the volume. Returns False if a container uses it."""
+    try:
+        await engine.call(APIClient.remove_volume, name)
+    except EngineRefused as error:
+        if error.status not in (404, 409):
+            raise
+        return error.status == 404
+    _log.info("volume removed, to be created with other options", volume=name)
+    return True
+
+
+def _conflict(
+    name: str, current: Mapping[str, str], desired: Mapping[str, str], *, is_only_a_mount: bool
+) -> str:
+    # Without the values, which may have a file server's password.
+    keys = ", ".join(sorted(key for key in {*current, *desired} if current.get(key) != desired.get(key)))
+    remedy = (
+        "remove the services that use it and create them again"
+        if is_only_a_mount
+        else f"move its data and run `docker volume rm {name}` on the node"
+    )
+    return f"volume {name} exists on this node with other options ({keys}): use another name, or {remedy}"

@@ -1,0 +1,157 @@
+"""The local volumes that an engine has, kept current for the node's description.
+
+Listed apart from the rest of the description: a volume plugin that hangs holds up the engine's list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from copy import deepcopy
+from pathlib import Path
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.networks import CONFIG_ONLY_DRIVER
+from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.volumes import ANONYMOUS, is_local
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.volumes.volume_files import is_pinned, read_mark, read_record
+from swarmlet.runtime.folder_files import Folder
+
+NAMES_BYTES_MAX = 32 << 10
+UNNAMED_BYTES_MAX = 64 << 10
+FOLDERS_MAX = 200
+"""Further ones count as written."""
+_FIRST_LIST_TIMEOUT_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
+
+_log = structlog.get_logger(__name__)
+
+
+class Inventory:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._current = pb.VolumeInventory(keeps_folders=os.geteuid() == 0)
+        self._folders: dict[Path, Folder] = {}
+        self._unwritten: set[str] = set()
+        self._is_listed: asyncio.Event | None = None
+        self._changed: Callable[[], None] = lambda: None
+        self._listing = asyncio.Lock()
+
+    async def current(self) -> pb.VolumeInventory:
+        """Returns the inventory, which is incomplete unless `follow` has listed the volumes."""
+        if self._is_listed is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_listed.wait(), _FIRST_LIST_TIMEOUT_SECONDS)
+            self._is_listed.set()
+        return self._current
+
+    async def refresh(self) -> None:
+        """Lists the volumes again, also for changes without an engine event. Raises SwarmletError."""
+        async with self._listing:
+            listed = await self._engine.call_long(APIClient.volumes)
+            before = self._current
+            self._current = await asyncio.to_thread(self._with_folders, listed.get("Volumes") or [])
+            self._current.unwritten.extend(sorted(self._unwritten)[:FOLDERS_MAX])
+        if self._is_listed is not None:
+            self._is_listed.set()
+        if self._current != before:
+            self._changed()
+
+    def set_unwritten(self, name: str, is_unwritten: bool) -> None:
+        """Reports whether a running task has yet to write to its volume without a name."""
+        if is_unwritten != (name in self._unwritten):
+            self._unwritten ^= {name}
+            self._current = deepcopy(self._current)
+            self._current.unwritten[:] = sorted(self._unwritten)[:FOLDERS_MAX]
+            self._changed()
+
+    def folder(self, directory: Path) -> Folder:
+        """The one object through which the volume's data directory is read and changed."""
+        return self._folders.setdefault(directory, Folder(directory))
+
+    def _with_folders(self, volumes: list[Json]) -> pb.VolumeInventory:
+        inventory = _inventory(volumes)
+        inventory.keeps_folders = self._current.keeps_folders
+        for directory in self._folders.keys() - {Path(each.get("Mountpoint", "")) for each in volumes}:
+            self._folders.pop(directory, None)
+        for volume in sorted(volumes, key=lambda each: each["Name"]):
+            is_folder = FOLDER_LABEL in (volume.get("Labels") or {}) and volume["Name"] in inventory.names
+            if is_folder and len(inventory.folders) < FOLDERS_MAX:
+                inventory.folders.append(self.folder(Path(volume["Mountpoint"])).report(volume["Name"]))
+        return inventory
+
+    def _is_reported(self, name: str) -> bool:
+        return not ANONYMOUS.fullmatch(name) or name in self._current.names
+
+    async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
+        """Lists the volumes again whenever one is made or removed, until it is cancelled.
+
+        Also calls `changed` for configuration-only networks, which the description lists too.
+        `connected` runs after the first listing of each connection to the engine.
+        """
+        self._is_listed, self._changed = asyncio.Event(), changed
+        while True:
+            try:
+                events = self._engine.events({"type": ["volume", "network"], "event": ["create", "destroy"]})
+                async with aclosing(events):
+                    async for event in events:
+                        if event is not None and event.get("Type") == "network":
+                            if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
+                                changed()
+                        elif event is None or self._is_reported(event["Actor"]["ID"]):
+                            await self.refresh()
+                        if event is None:
+                            await connected()
+            except SwarmletError as error:
+                _log.debug("cannot follow the engine's volumes", error=str(error))
+            await asyncio.sleep(_RETRY_SECONDS)
+
+
+def pause_after(check_seconds: float) -> float:
+    """The seconds until the next check for writes, so that large volumes take a fiftieth of the time."""
+    return min(max(1.0, check_seconds * 50), 30.0)
+
+
+def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
+    """Builds the inventory from the engine's volumes.
+
+    Blocks. Superseded copies come first, so that they are reported even if not all volumes are.
+    """
+    found = [
+        (volume["Name"], read_mark(volume))
+        for volume in volumes
+        if not ANONYMOUS.fullmatch(volume["Name"])
+        and is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options")))
+    ]
+    inventory, size_bytes = _unnamed(volumes), 0
+    for name, mark in sorted(found, key=lambda each: (each[1] is None, each[0])):
+        size_bytes += len(name) + 2 + (mark.ByteSize() if mark is not None else 0)
+        if size_bytes > NAMES_BYTES_MAX:
+            return inventory
+        inventory.names.append(name)
+        if mark is not None:
+            inventory.superseded.append(mark)
+    inventory.is_complete = True
+    return inventory
+
+
+def _unnamed(volumes: list[Json]) -> pb.VolumeInventory:
+    """Returns an inventory of the unnamed volumes that hold data or belong to a pinned service. Blocks."""
+    inventory = pb.VolumeInventory()
+    for volume in sorted((v for v in volumes if ANONYMOUS.fullmatch(v["Name"])), key=lambda v: v["Name"]):
+        record, _ = read_record(volume)
+        if not (record is not None and record.has_data) and not is_pinned(volume):
+            continue
+        if inventory.ByteSize() > UNNAMED_BYTES_MAX:
+            break
+        inventory.names.append(volume["Name"])
+        inventory.unnamed.extend(filter(None, [record]))
+        inventory.superseded.extend(filter(None, [read_mark(volume)]))
+    return inventory

@@ -1,0 +1,220 @@
+"""Keeps the volumes that stand for a project's folders: their files, their owner, and whether they have data.
+
+A folder has the files of the newest deployment among the tasks that run on it. So when the new task of a
+start-first update fails, the old one gets its files back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.tasktemplates import container_name
+from swarmlet.rules.project_files import DATA_LABEL, is_folder, writable_copies
+from swarmlet.rules.volumes import local_mounts
+from swarmlet.runtime import folder_copies
+from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.runtime.docker.info import Confinement
+from swarmlet.runtime.docker.users import user_ids
+from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
+from swarmlet.runtime.docker.volumes.volume_files import has_entries
+from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.util.task_set import run_to_completion
+
+_REPORT_SECONDS = 10.0
+_CLOCK_SLACK_NS = 60 * 10**9
+_DEPLOYED_MAX = 10_000
+
+_log = structlog.get_logger(__name__)
+
+
+class _User(NamedTuple):
+    """A task's mount of a folder. The greatest decides which files the folder has."""
+
+    deployed_ns: int
+    task_id: str
+    configs: tuple[str, ...]
+    files: Path | None
+    directory: Path
+    mount_points: frozenset[str]
+    owner: tuple[int, int] | None
+    """On this host; None if the task only reads, or is root."""
+
+
+class ProjectFolders:
+    """`container` is always what the engine says of the task's container."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        inventory: Inventory,
+        files: TaskFiles,
+        confinement: Callable[[], Awaitable[Confinement]],
+    ) -> None:
+        self._engine = engine
+        self._inventory = inventory
+        self._files = files
+        self._confinement = confinement
+        self._lock = asyncio.Lock()
+        self._users: dict[str, dict[str, _User]] = {}
+        """By volume and task id."""
+        self._mounted: dict[str, dict[str, Path]] = {}
+        """By task id, the directories of its volumes. A former folder may be mounted as data."""
+        self._deployed: dict[tuple[str, str], tuple[tuple[str, ...], int]] = {}
+        """By volume and service: its latest configs, and when the first task with them was created."""
+
+    async def without_owner(self, task: pb.Task) -> list[pb.Mount]:
+        """The data folders for `give` that are new or empty: the engine is about to fill them."""
+        found = []
+        for mount in local_mounts(task.spec):
+            if mount.volume_options.labels.get(DATA_LABEL):
+                volume = await self._engine.find(APIClient.inspect_volume, mount.source)
+                with suppress(PermissionError):
+                    if not volume or not await asyncio.to_thread(has_entries, Path(volume["Mountpoint"])):
+                        found.append(mount)
+        return found
+
+    async def give(self, mounts: list[pb.Mount], container: Mapping[str, Any]) -> None:
+        """Gives the data folders to the container's user. Raises SwarmletError and OSError."""
+        if mounts and container and (owner := await self._owner(container)):
+            for directory in filter(None, (_directories(container).get(mount.source) for mount in mounts)):
+                await asyncio.to_thread(self._inventory.folder(directory).give_to, *owner)
+
+    async def start(self, task: pb.Task, container: Mapping[str, Any]) -> None:
+        """Prepares the folders of a task that starts, or has run before the daemon. Raises like `give`."""
+        directories = _directories(container) if task.spec.container_spec.mounts else {}
+        mounts = [mount for mount in local_mounts(task.spec) if mount.source in directories]
+        folders, kept = list(filter(is_folder, mounts)), self._kept(task)
+        if mounts:
+            self._mounted[task.id] = directories
+        if not (folders or (mounts and kept is not None and kept.exists())):
+            return
+        owner = await self._owner(container) if any(not mount.read_only for mount in folders) else None
+        async with self._lock:
+            if len(self._deployed) > _DEPLOYED_MAX:
+                self._deployed = {key: at for key, at in self._deployed.items() if key[0] in self._users}
+            for mount in folders:
+                configs, key = _configs(task, mount), (mount.source, task.service_name)
+                if key not in self._deployed or self._deployed[key][0] != configs:
+                    self._deployed[key] = configs, task.created_at.ToNanoseconds()
+                self._users.setdefault(mount.source, {})[task.id] = _User(
+                    self._deployed[key][1],
+                    task.id,
+                    configs,
+                    self._files.copy_of(task, mount.target),
+                    directories[mount.source],
+                    frozenset(_mount_points(container, mount.target)),
+                    None if mount.read_only else owner,
+                )
+            if not container["State"]["Running"]:
+                await run_to_completion(asyncio.to_thread(self._fill, mounts, directories, kept))
+        await self._report()
+
+    async def release(self, task: pb.Task, container: Mapping[str, Any]) -> None:
+        """Keeps and reports what the ended task has written. Call it before the task's files are removed."""
+        if writable_copies(task.spec.container_spec):
+            if not container:
+                # A task that has ended while no daemon ran.
+                with suppress(SwarmletError):
+                    container = await self._engine.inspect(container_name(task)) or {}
+            await run_to_completion(asyncio.to_thread(self._keep_copies, task, container))
+        self._mounted.pop(task.id, None)
+        if names := [name for name, users in self._users.items() if task.id in users]:
+            async with self._lock:
+                for name in names:
+                    await run_to_completion(self._leave(name, task.id))
+            await self._report()
+
+    async def watch(self) -> None:
+        """Reports the first write to each folder of a running task, until it is cancelled."""
+        clock, took = asyncio.get_running_loop().time, 0.0
+        while True:
+            await asyncio.sleep(pause_after(took))
+            mounted = {name: each[name] for each in self._mounted.values() for name in each}
+            reports, began = (await self._inventory.current()).folders if mounted else (), clock()
+            for name in [each.name for each in reports if not each.is_written and each.name in mounted]:
+                if (await asyncio.to_thread(self._inventory.folder(mounted[name]).report, name)).is_written:
+                    await self._report()
+            took = clock() - began
+
+    async def _owner(self, container: Mapping[str, Any]) -> tuple[int, int] | None:
+        ids, root = await user_ids(self._engine, container), (await self._confinement()).root_ids
+        return ids and (root[0] + ids[0], root[1] + ids[1])
+
+    async def _report(self) -> None:
+        # A volume plugin that hangs holds up the engine's list.
+        with suppress(SwarmletError, TimeoutError):
+            await asyncio.wait_for(self._inventory.refresh(), _REPORT_SECONDS)
+
+    async def _leave(self, name: str, task_id: str) -> None:
+        users = self._users[name]
+        ended = users.pop(task_id)
+        if not users:
+            del self._users[name]
+        elif ended > (newest := max(users.values())) and ended.configs != newest.configs:
+            try:
+                await asyncio.to_thread(self._lay, name)
+            except OSError as error:
+                _log.warning("cannot restore the files of a folder", volume=name, error=str(error))
+
+    def _fill(self, mounts: list[pb.Mount], directories: Mapping[str, Path], kept: Path | None) -> None:
+        for mount in filter(is_folder, mounts):
+            self._lay(mount.source)
+        # Inner mounts first: they take their part of what outer ones have, and of what was kept.
+        for mount in sorted(mounts, key=lambda mount: mount.target, reverse=True):
+            folder, target = self._inventory.folder(directories[mount.source]), PurePosixPath(mount.target)
+            is_of_project = is_folder(mount) or DATA_LABEL in mount.volume_options.labels
+            for outer in filter(is_folder, mounts) if is_of_project else ():
+                if PurePosixPath(outer.target) in target.parents and outer.source != mount.source:
+                    folder.adopt(directories[outer.source], target.relative_to(outer.target))
+            if kept is not None and not mount.read_only:
+                for path in folder_copies.hand_over(kept, mount.target, folder):
+                    _log.warning("kept files differ from the volume's", volume=mount.source, kept=str(path))
+
+    def _lay(self, name: str) -> None:
+        users = sorted(self._users[name].values(), reverse=True)
+        owner = next(filter(None, (user.owner for user in users)), None)
+        mount_points = {path for user in users for path in user.mount_points}
+        if users[0].files is not None:
+            self._inventory.folder(users[0].directory).lay(users[0].files, mount_points, owner)
+
+    def _keep_copies(self, task: pb.Task, container: Mapping[str, Any]) -> None:
+        created, kept = deepcopy(task.running_since), self._kept(task)
+        if container:
+            created.FromJsonString(container["Created"])
+        unpacked_ns = range(task.created_at.ToNanoseconds() - _CLOCK_SLACK_NS, created.ToNanoseconds())
+        for target in writable_copies(task.spec.container_spec) if created.seconds else ():
+            if (copy := self._files.copy_of(task, target)) is not None and kept is not None:
+                folder_copies.keep(copy, target, kept, unpacked_ns, set(_mount_points(container, target)))
+
+    def _kept(self, task: pb.Task) -> Path | None:
+        return self._files.on_disk and self._files.on_disk.with_name("kept") / task.service_name
+
+
+def _configs(task: pb.Task, mount: pb.Mount) -> tuple[str, ...]:
+    return tuple(
+        each.config_id for each in task.spec.container_spec.configs if each.file.name == mount.target
+    )
+
+
+def _directories(container: Mapping[str, Any]) -> dict[str, Path]:
+    """The data directories of the container's volumes, by name."""
+    return {m["Name"]: Path(m["Source"]) for m in container.get("Mounts") or () if m.get("Driver") == "local"}
+
+
+def _mount_points(container: Mapping[str, Any], target: str) -> Iterator[str]:
+    """The paths of the container's other mounts in the folder at `target`, each with a leading slash."""
+    prefix = posixpath.normpath(target)
+    for mount in container.get("Mounts") or ():
+        if mount["Destination"].startswith(f"{prefix}/"):
+            yield mount["Destination"].removeprefix(prefix)

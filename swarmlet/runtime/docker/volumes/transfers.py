@@ -1,0 +1,280 @@
+"""Answers the leader's calls about one local volume: inspects, exports, imports, marks or removes it.
+
+An import fills a volume without a name and renames its directory at the end, so a volume with the name
+is never half a copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmletError, Unavailable
+from swarmlet.runtime import archives
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.config import TASK_ID_LABEL
+from swarmlet.runtime.docker.volumes import volume_files
+from swarmlet.runtime.docker.volumes.inventory import Inventory
+from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
+from swarmlet.runtime.docker.volumes.volume_files import MOVE_LABEL
+from swarmlet.util.task_set import run_to_completion
+
+STAGING_LABEL = "io.swarmlet.staging"
+"""On a volume that an import fills; the node's id."""
+_ENDED = ("created", "exited", "removing", "dead")
+
+_log = structlog.get_logger(__name__)
+
+
+class Transfers:
+    def __init__(self, engine: Engine, inventory: Inventory, unnamed: UnnamedVolumes, owner: str) -> None:
+        self._engine = engine
+        self._inventory = inventory
+        self._unnamed = unnamed
+        self._owner = owner
+        self._staging: set[str] = set()
+        self._publishing = asyncio.Lock()
+        self._calls = 0
+
+    async def answer(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        """Carries out a volume operation, and yields its responses. Raises SwarmletError."""
+        if self._calls >= archives.TRANSFERS_MAX:
+            raise Unavailable(f"{archives.TRANSFERS_MAX} volumes are being copied already: try again later")
+        self._calls += 1
+        try:
+            match call.WhichOneof("operation"):
+                case "inspect":
+                    yield pb.VolumeAnswer(facts=await self._inspect(call.name))
+                case "export" | "receive" as operation:
+                    steps = self._export(call) if operation == "export" else self._receive(call, inputs)
+                    async with aclosing(steps):
+                        async for step in steps:
+                            yield step
+                case "remove":
+                    await self._remove(call.name, call.move_id)
+                    yield pb.VolumeAnswer(is_done=True)
+                case "mark" | "unmark" | "install":
+                    await run_to_completion(self._change_files(call))
+                    yield pb.VolumeAnswer(is_done=True)
+                case _:
+                    raise FailedPrecondition("the node's version of Swarmlet does not support this")
+        finally:
+            self._calls -= 1
+
+    async def remove_leftovers(self) -> None:
+        """Removes what imports had written when the daemon or the host stopped. Raises SwarmletError."""
+        listed = await self._engine.call_long(APIClient.volumes, {"label": f"{STAGING_LABEL}={self._owner}"})
+        for volume in listed.get("Volumes") or ():
+            if volume["Name"] not in self._staging:
+                await self._engine.call_unless_done(APIClient.remove_volume, volume["Name"])
+
+    async def _inspect(self, name: str) -> pb.VolumeFacts:
+        await self.remove_leftovers()
+        root = Path((await self._engine.call(APIClient.info))["DockerRootDir"], "volumes")
+        try:
+            facts = pb.VolumeFacts(free_bytes=(await asyncio.to_thread(shutil.disk_usage, root)).free)
+        except OSError as error:
+            raise FailedPrecondition(
+                f"the daemon cannot reach the engine's {root}: {error.strerror}"
+            ) from error
+        if (volume := await self._engine.find(APIClient.inspect_volume, name)) is not None:
+            facts.exists = True
+            facts.size_bytes = await archives.used_bytes(_directory(volume))
+            facts.labels.update(volume.get("Labels") or {})
+            facts.move_id = facts.labels.pop(MOVE_LABEL, "")
+            facts.writers.extend(
+                _name(c) for c in await self._writers(name) if TASK_ID_LABEL not in c["Labels"]
+            )
+        return facts
+
+    async def _export(self, call: pb.VolumeCall) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        directory = _directory(await self._volume(call.name))
+        writers = ", ".join(map(_name, await self._writers(call.name)))
+        if writers and call.move_id:
+            raise FailedPrecondition(f"container {writers} still writes to it")
+        warning = (
+            f"{writers} may write to the volume meanwhile: the archive may not be consistent"
+            if writers
+            else ""
+        )
+        yield pb.VolumeAnswer(warning=warning)
+        try:
+            async with aclosing(archives.pack(directory)) as chunks:
+                async for chunk in chunks:
+                    yield pb.VolumeAnswer(data=chunk)
+        except archives.ChangedWhileRead as error:
+            if call.move_id:
+                raise
+            yield pb.VolumeAnswer(warning=str(error))
+        yield pb.VolumeAnswer(is_done=True)
+        if call.move_id:
+            yield pb.VolumeAnswer(checksum=await archives.checksum(directory))
+
+    async def _receive(
+        self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        await self._check_is_new(call)
+        # Like an anonymous volume, which no list of the swarm shows.
+        name = secrets.token_hex(32)
+        self._staging.add(name)
+        try:
+            staging = await self._engine.call(
+                APIClient.create_volume, name, labels={STAGING_LABEL: self._owner}
+            )
+            directory = _directory(staging)
+            yield pb.VolumeAnswer()
+            if warning := await archives.unpack(_chunks(inputs), directory):
+                yield pb.VolumeAnswer(warning=warning)
+            if call.move_id:
+                checksum, _ = await asyncio.gather(archives.checksum(directory), archives.sync(directory))
+                yield pb.VolumeAnswer(checksum=checksum)
+                while not (await anext(inputs)).commit:
+                    pass
+            else:
+                if not call.receive.allows_outside_links:
+                    await archives.check_links(directory)
+                await archives.sync(directory)
+            await run_to_completion(self._publish(call, directory))
+        finally:
+            self._staging.remove(name)
+            await run_to_completion(self._discard(name))
+        yield pb.VolumeAnswer(is_done=True)
+
+    async def _check_is_new(self, call: pb.VolumeCall) -> bool:
+        """Whether the volume is absent: False if an earlier attempt of this move made it.
+
+        Raises AlreadyExists for any other.
+        """
+        volume = await self._engine.find(APIClient.inspect_volume, call.name)
+        if volume is not None and not _is_of_move(volume, call.move_id):
+            raise AlreadyExists(f"it has a volume {call.name} already")
+        return volume is None
+
+    async def _publish(self, call: pb.VolumeCall, directory: Path) -> None:
+        async with self._publishing:
+            if not await self._check_is_new(call):
+                await self._engine.call_long(APIClient.remove_volume, call.name)
+            labels = {**call.receive.labels, **({MOVE_LABEL: call.move_id} if call.move_id else {})}
+            target = _directory(await self._engine.call(APIClient.create_volume, call.name, labels=labels))
+            try:
+                # Fails if a container has begun to use the name, and has written anything.
+                directory.rename(target)
+            except OSError as error:
+                raise FailedPrecondition(f"cannot put the data into {target}: {error.strerror}") from error
+            directory.mkdir()
+            await archives.sync(target)
+        await self._inventory.refresh()
+
+    async def _change_files(self, call: pb.VolumeCall) -> None:
+        try:
+            async with self._publishing:
+                await (self._install(call) if call.HasField("install") else self._change_mark(call))
+        except OSError as error:
+            raise FailedPrecondition(f"cannot change volume {call.name}: {error}") from error
+        finally:
+            await self._inventory.refresh()
+
+    async def _change_mark(self, call: pb.VolumeCall) -> None:
+        volume = await self._engine.find(APIClient.inspect_volume, call.name)
+        if volume is None:
+            return
+        mark = await asyncio.to_thread(volume_files.read_mark, volume)
+        if call.HasField("mark") and mark is None:
+            await asyncio.to_thread(volume_files.write_mark, volume, call.mark)
+        elif call.HasField("unmark") and mark is not None and mark.id == call.unmark:
+            await asyncio.to_thread(volume_files.remove_mark, volume)
+
+    async def _install(self, call: pb.VolumeCall) -> None:
+        filled = await self._volume(call.install.filled)
+        for name in (call.name, call.install.filled):
+            if users := [c for c in await self._containers(name) if c["State"] not in _ENDED]:
+                raise FailedPrecondition(f"volume {name} is in use by container {_name(users[0])}")
+        await archives.sync(volume_files.data_path(filled).parent)
+        # The engine answers with the volume that exists, if there is one.
+        volume = await self._engine.call(
+            APIClient.create_volume, call.name, labels=filled.get("Labels") or None
+        )
+        kept = None
+        if not volume_files.is_installed(filled, volume) and await asyncio.to_thread(
+            volume_files.has_entries, volume_files.data_path(volume)
+        ):
+            kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
+        await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
+
+    async def _discard(self, name: str) -> None:
+        try:
+            await self._engine.call_unless_done(APIClient.remove_volume, name)
+        except SwarmletError as error:
+            _log.warning("cannot remove the temporary volume of an import", volume=name, error=str(error))
+
+    async def _remove(self, name: str, move_id: str) -> None:
+        """Removes the volume; with `move_id`, only if that move made it."""
+        volume = await self._volume(name)
+        if move_id and not _is_of_move(volume, move_id):
+            return
+        containers = await self._containers(name)
+        for container in containers:
+            if container["State"] not in _ENDED or TASK_ID_LABEL not in container["Labels"]:
+                raise FailedPrecondition(f"it is in use by container {_name(container)}")
+        # Ended tasks keep their containers for their logs, and these hold on to the volume.
+        for container in containers:
+            await self._unnamed.remove_container(container["Id"])
+            # That returns at once if the agent is removing it already.
+            await self._engine.call_unless_done(APIClient.wait, container["Id"], condition="removed")
+        # An unnamed volume without data has gone with its container.
+        if await self._engine.find(APIClient.inspect_volume, name) is not None:
+            await self._engine.call_long(APIClient.remove_volume, name)
+
+    async def _volume(self, name: str) -> Json:
+        volume = await self._engine.find(APIClient.inspect_volume, name)
+        if volume is None:
+            raise NotFound(f"it has no volume {name}")
+        return volume
+
+    async def _containers(self, name: str) -> list[Json]:
+        listed = await self._engine.call(APIClient.containers, all=True, filters={"volume": name})
+        # For a moment after its end, the list still shows a container as running.
+        inspected = [(entry, await self._engine.inspect(entry["Id"])) for entry in listed]
+        return [{**entry, "State": found["State"]["Status"]} for entry, found in inspected if found]
+
+    async def _writers(self, name: str) -> list[Json]:
+        return [
+            container
+            for container in await self._containers(name)
+            if container["State"] not in _ENDED
+            and any(mount.get("Name") == name and mount.get("RW") for mount in container["Mounts"])
+        ]
+
+
+async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
+    while not (message := await anext(inputs)).stdin_closed:
+        yield message.stdin
+
+
+def _directory(volume: Json) -> Path:
+    """Returns the volume's data directory.
+
+    Raises FailedPrecondition for a volume whose data the engine does not keep itself.
+    """
+    directory = volume_files.data_path(volume)
+    if not directory.is_dir():
+        raise FailedPrecondition(f"the daemon cannot reach the engine's {directory}")
+    return directory
+
+
+def _is_of_move(volume: Json, move_id: str) -> bool:
+    return bool(move_id) and (volume.get("Labels") or {}).get(MOVE_LABEL) == move_id
+
+
+def _name(container: Json) -> str:
+    return str(next(iter(container.get("Names") or ()), container["Id"][:12])).removeprefix("/")

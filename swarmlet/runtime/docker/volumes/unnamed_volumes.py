@@ -1,0 +1,247 @@
+"""Keeps the volumes without a name that tasks have written to, within a limit, and removes the others.
+
+The engine makes such a volume for a mount without a source, and for a path that the image declares and no
+mount covers. A record beside the data says whose it is. It is written before the container starts, so its
+time also tells the task's files from those that the engine has copied from the image.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import posixpath
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.rules.project_files import PLACEHOLDERS, archive_targets
+from swarmlet.rules.volumes import ANONYMOUS, inherits_unnamed, is_local
+from swarmlet.runtime import archives
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.config import TASK_NAME_LABEL
+from swarmlet.runtime.docker.volumes import volume_files
+from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
+
+NEWEST_KEPT = 3
+"""For each slot and path. The largest is kept too: a restart loop must not displace the real data."""
+KEPT_MAX = 100
+"""On a node, not counting those of pinned services."""
+REPORTED_MAX = 32
+"""For one container."""
+
+_log = structlog.get_logger(__name__)
+
+
+class UnnamedVolumes:
+    def __init__(self, engine: Engine, inventory: Inventory) -> None:
+        self._engine = engine
+        self._inventory = inventory
+        self._lock = asyncio.Lock()
+
+    async def record(self, task: pb.Task, container: Mapping[str, Any]) -> set[str]:
+        """Records the task as the owner of its new container's volumes. Raises SwarmletError.
+
+        Returns the targets of those that only uncover the image's files in a mount of the project's, as for
+        `node_modules`. Passed on, they would hide the files of the next image.
+        """
+        is_pinned = inherits_unnamed(task, task.spec.placement)
+        inherited = {volume.name for volume in task.unnamed_volumes}
+        mounts = list(_mounts(container, inherited))
+        inside, renewed = inside_project_files(task), set()
+        for mount in mounts:
+            record = _record(container, mount)
+            is_inside = record.target in inside and record.name not in inherited
+            if is_inside and await asyncio.to_thread(_has_files, mount["Source"]):
+                renewed.add(record.target)
+            record.is_pinned = is_pinned and record.target not in renewed
+            record.has_data = record.name in inherited
+            # A daemon that may not use the engine's files leaves these volumes to the engine.
+            with suppress(OSError):
+                await asyncio.to_thread(volume_files.write_record, _volume(mount), record)
+        if mounts and is_pinned:
+            await self._inventory.refresh()
+        return renewed
+
+    async def watch(self, container: Mapping[str, Any], is_running: Callable[[], bool]) -> None:
+        """Reports the container's volumes as unwritten, until it writes there or ends."""
+
+        async def watch(volume: Json) -> None:
+            record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
+            clock, took = asyncio.get_running_loop().time, 0.0
+            try:
+                while is_running() and not (record and record.has_data):
+                    await asyncio.sleep(pause_after(took))
+                    began = clock()
+                    if await archives.has_newer_file(volume_files.data_path(volume), recorded_ns):
+                        return
+                    took = clock() - began
+                    self._inventory.set_unwritten(volume["Name"], True)
+            finally:
+                self._inventory.set_unwritten(volume["Name"], False)
+
+        with suppress(SwarmletError, OSError):
+            await asyncio.gather(*(watch(_volume(mount)) for mount in _mounts(container)))
+
+    async def report_data(self, task: pb.Task, container: Mapping[str, Any]) -> None:
+        """Reports the volumes to which an ended task has written, and those claimed for its slot."""
+        claimed = {volume.name for volume in task.unnamed_volumes}
+        try:
+            for mount in _mounts(container):
+                await self._is_kept(container, mount, is_claimed=mount["Name"] in claimed)
+        except SwarmletError as error:
+            _log.warning("cannot check the volumes of an ended task", error=str(error))
+
+    async def remove_container(self, container_id: str, inspected: Mapping[str, Any] | None = None) -> None:
+        """Removes the container, and its unnamed volumes unless they hold data. Raises SwarmletError."""
+        try:
+            container = inspected or await self._engine.inspect(container_id) or {}
+        except EngineRefused:
+            # A damaged container can still be removed. Its volumes are unknown, so they stay.
+            await self._engine.call_unless_done(APIClient.remove_container, container_id, force=True)
+            return
+        is_kept = {mount["Name"]: await self._is_kept(container, mount) for mount in _mounts(container)}
+        keeps_any = any(is_kept.values())
+        await self._engine.call_unless_done(
+            APIClient.remove_container, container_id, force=True, v=not keeps_any
+        )
+        if keeps_any:
+            records = await asyncio.to_thread(_kept_records, await self._engine.call_long(APIClient.volumes))
+            for name in (name for name in is_kept if not is_kept[name]):
+                await self._remove(name)
+            for record in surplus(records):
+                if await self._remove(record.name):
+                    _log.warning(
+                        "removed an old volume without a name", volume=record.name, service=record.service
+                    )
+
+    async def _is_kept(self, container: Mapping[str, Any], mount: Json, *, is_claimed: bool = False) -> bool:
+        """Whether the volume stays when its container goes; if so, it is reported from now on."""
+        volume = _volume(mount)
+        directory = volume_files.data_path(volume)
+        async with self._lock:
+            if not await asyncio.to_thread(volume_files.is_readable, volume):
+                return False
+            record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
+            # The containers of older versions have no record.
+            record = record or _record(container, mount)
+            if record.has_data:
+                return True
+            record.has_data = await archives.has_newer_file(directory, recorded_ns)
+            if not record.has_data and (record.is_pinned or not is_claimed):
+                return record.is_pinned
+            record.is_pinned |= is_claimed
+            record.size_bytes = await archives.used_bytes(directory)
+            # On a full disk the volume is kept all the same.
+            with suppress(OSError):
+                await asyncio.to_thread(volume_files.write_record, volume, record)
+        _log.info("keeping a volume without a name", volume=record.name, service=record.service)
+        await self._inventory.refresh()
+        return True
+
+    async def _remove(self, name: str) -> bool:
+        """Removes the volume. Returns False if it is gone already, or if a container uses it."""
+        try:
+            await self._engine.call_long(APIClient.remove_volume, name)
+        except EngineRefused as error:
+            if error.status not in (404, 409):
+                raise
+            return False
+        return True
+
+
+def surplus(records: Iterable[pb.UnnamedVolume]) -> Iterator[pb.UnnamedVolume]:
+    """The kept volumes that exceed the limits."""
+    by_place: defaultdict[tuple[str, int, str], list[pb.UnnamedVolume]] = defaultdict(list)
+    for record in sorted(records, key=lambda each: -each.since.ToNanoseconds()):
+        by_place[record.service, record.slot, record.target].append(record)
+    by_service: defaultdict[str, list[pb.UnnamedVolume]] = defaultdict(list)
+    for newest_first in by_place.values():
+        largest = max(newest_first, key=lambda each: each.size_bytes)
+        for position, record in enumerate(newest_first):
+            if record.is_pinned:
+                continue
+            if position >= NEWEST_KEPT and record is not largest:
+                yield record
+            else:
+                by_service[record.service].append(record)
+    for _ in range(sum(map(len, by_service.values())) - KEPT_MAX):
+        most = max(by_service.values(), key=len)
+        smallest = min(most, key=lambda each: (each.size_bytes, each.since.ToNanoseconds()))
+        most.remove(smallest)
+        yield smallest
+
+
+def inside_project_files(task: pb.Task) -> set[str]:
+    """The targets of the task's mounts without a source that lie in a mount of a project's files."""
+    spec = task.spec.container_spec
+    outer = tuple(f"{posixpath.normpath(target)}/" for target in archive_targets(spec))
+    return {posixpath.normpath(m.target) for m in spec.mounts if not m.source and m.target.startswith(outer)}
+
+
+def _has_files(directory: str) -> bool:
+    return any(set(files) - PLACEHOLDERS for _, _, files in os.walk(directory))
+
+
+def reported(
+    task: pb.Task, container: Mapping[str, Any], renewed: Collection[str] = ()
+) -> list[pb.UnnamedVolume]:
+    """The container's unnamed volumes, for its task's status; not new ones at the `renewed` targets."""
+    inherited = {volume.name for volume in task.unnamed_volumes}
+    mounts = (
+        m for m in _mounts(container, inherited) if m["Name"] in inherited or m["Destination"] not in renewed
+    )
+    found = [pb.UnnamedVolume(name=mount["Name"], target=mount["Destination"]) for mount in mounts]
+    return sorted(found, key=lambda volume: volume.target)[:REPORTED_MAX]
+
+
+def with_inherited(mounts: list[Json], task: pb.Task) -> list[Json]:
+    """A new container's mounts, with the volumes that its task takes over from earlier tasks of its slot."""
+    if not task.unnamed_volumes:
+        return mounts
+    by_target = {posixpath.normpath(mount["Target"]): mount for mount in mounts}
+    for volume in task.unnamed_volumes:
+        mount = by_target.get(volume.target, {"Type": "volume", "Target": volume.target})
+        by_target[volume.target] = {**mount, "Source": volume.name}
+    return list(by_target.values())
+
+
+def _mounts(container: Mapping[str, Any], inherited: Iterable[str] = ()) -> Iterator[Json]:
+    """The writable mounts of local volumes that the engine has named, and of the `inherited` ones."""
+    requested = container.get("HostConfig", {}).get("Mounts") or ()
+    named = {mount.get("Source") for mount in requested}.difference(inherited)
+    remote = {posixpath.normpath(mount["Target"]) for mount in requested if not is_local(_driver(mount))}
+    for mount in container.get("Mounts") or ():
+        is_unnamed = ANONYMOUS.fullmatch(mount.get("Name", "")) and mount["Name"] not in named
+        if is_unnamed and mount["RW"] and mount["Driver"] == "local" and mount["Destination"] not in remote:
+            yield mount
+
+
+def _driver(mount: Json) -> pb.Driver:
+    driver = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
+    return pb.Driver(name=driver.get("Name") or "", options=driver.get("Options"))
+
+
+def _volume(mount: Json) -> Json:
+    return {"Name": mount["Name"], "Driver": mount["Driver"], "Mountpoint": mount["Source"]}
+
+
+def _record(container: Mapping[str, Any], mount: Json) -> pb.UnnamedVolume:
+    task_name = (container["Config"]["Labels"] or {}).get(TASK_NAME_LABEL, "")
+    service, _, place = task_name.rpartition(".")[0].rpartition(".")
+    slot = int(place) if place.isdecimal() else 0
+    record = pb.UnnamedVolume(name=mount["Name"], service=service, slot=slot, target=mount["Destination"])
+    record.since.FromJsonString(container["Created"])
+    return record
+
+
+def _kept_records(listed: Json) -> list[pb.UnnamedVolume]:
+    volumes = (volume for volume in listed.get("Volumes") or () if ANONYMOUS.fullmatch(volume["Name"]))
+    records = (volume_files.read_record(volume)[0] for volume in volumes)
+    return [record for record in records if record is not None and record.has_data]

@@ -1,0 +1,223 @@
+"""What open tabs are told: everything once, then changes, and nothing that waits for a slow one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncGenerator
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.dashboard import websocket
+from swarmlet.monitoring import feed
+from swarmlet.monitoring.view_model import ViewModel
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node, a_service, a_task
+from tests.unit.control.fakes import scaled, updated, with_image
+from tests.unit.dashboard.pages import the_pages
+
+
+async def test_a_tab_gets_everything_and_then_what_changes() -> None:
+    service, node = a_service("web"), a_node("one")
+    async with the_pages(service, node) as pages:
+        await pages.log_in()
+        async with pages.tab() as open_tab:
+            first = await open_tab.next()
+            assert first["snapshot"]
+            assert [row["name"] for row in first["set"]["service"]] == ["web"]
+
+            await updated(pages.desk, service, with_image(service, "image:2"))
+
+            change = await open_tab.until("set")
+            assert "snapshot" not in change
+            assert [row["image"] for row in change["set"]["service"]] == ["image:2"]
+
+
+async def test_who_comes_back_gets_what_he_missed_and_who_was_away_for_long_starts_over() -> None:
+    service = a_service("web", replicas=0)
+    async with the_pages(service) as pages:
+        await pages.log_in()
+        async with pages.tab() as stays:
+            mark = (await stays.next())["mark"]
+            await updated(pages.desk, service, scaled(service, 1))
+            await stays.until("set")
+
+            async with pages.tab(mark) as back:
+                assert "snapshot" not in await back.next()
+            for unknown in ("another.3", f"{mark}99", "x", ".", "0.-1"):
+                async with pages.tab(unknown) as strange:
+                    assert (await strange.next())["snapshot"]
+
+
+async def test_a_reader_who_is_too_slow_gets_a_new_snapshot_and_no_queue(monkeypatch) -> None:
+    monkeypatch.setattr(feed, "FRAMES_KEPT", 3)
+    service = a_service("web", replicas=0)
+    async with the_pages(service) as pages:
+        source = feed.Feed(pages.node)
+        slow, quick = source.frames(), source.frames()
+        await anext(slow)
+        await anext(quick)
+        for replicas in range(1, 6):
+            await updated(pages.desk, service, scaled(service, replicas))
+            while f'"replicas":{replicas},' not in str(await anext(quick)):
+                pass
+
+        assert '"snapshot":true' in str(await anext(slow))
+        await slow.aclose()
+        await quick.aclose()
+        await source.stop()
+
+
+async def test_the_first_frame_has_the_whole_cluster(monkeypatch) -> None:
+    monkeypatch.setattr(feed, "EVENTS_AT_ONCE", 1)
+    monkeypatch.setattr(feed, "COMBINED_SECONDS", 0)
+    service = a_service("web", replicas=20)
+    tasks = [a_task(service, slot) for slot in range(1, 21)]
+    async with the_pages(service, *tasks) as pages:
+        source = feed.Feed(pages.node)
+        frames = source.frames()
+
+        first = json.loads(await anext(frames))
+
+        assert (len(first["set"]["task"]), first["problems"]) == (20, [])
+        await frames.aclose()
+        await source.stop()
+
+
+async def test_markup_in_names_and_errors_stays_text() -> None:
+    hostile = "</script><img src=x onerror=alert(1)>"
+    service = a_service("web")
+    task = a_task(service, node_id="one")
+    task.status.state, task.status.err = pb.TASK_STATE_REJECTED, hostile
+    async with the_pages(service, task) as pages:
+        await pages.log_in()
+        async with pages.tab() as open_tab:
+            first = await open_tab.next()
+
+    assert [found["reason"] for found in first["problems"] if found["kind"] == "service"] == [hostile]
+
+
+def test_all_lost_nodes_together_have_the_tasks_counted_once() -> None:
+    class Counted(dict[str, Any]):
+        reads = 0
+
+        def values(self) -> Any:
+            self.reads += 1
+            return super().values()
+
+    nodes = [a_node(f"node{number}", state=pb.NODE_STATE_DOWN) for number in range(20)]
+    service = a_service("web", replicas=40)
+    tasks = [a_task(service, slot, node_id=nodes[slot % 20].id) for slot in range(40)]
+    view_model = ViewModel()
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (*nodes, service, *tasks))
+    rows = view_model._rows["task"] = Counted(view_model._rows["task"])
+
+    assert view_model.changes(NOW.timestamp()).count('"facts":{"tasks":2}') == 20
+
+    assert rows.reads == 1
+
+
+async def test_of_more_log_lines_than_a_tab_takes_it_gets_the_newest_and_how_many_are_missing() -> None:
+    async def output():
+        for batch in range(4):
+            lines = [pb.LogLine(data=f"{batch}.{number}".encode()) for number in range(2_500)]
+            yield pb.ServiceLogsResponse(lines=lines)
+
+    found, missing = [], 0
+    async for message in websocket._newest_lines(output()):
+        found += [line[3] for line in message["lines"]]
+        missing += message["missing"]
+        await asyncio.sleep(0)
+
+    assert len(found) == websocket.LINES_WAITING_MAX
+    assert missing == 10_000 - websocket.LINES_WAITING_MAX
+    assert found[-1] == "3.2499"
+
+
+async def test_the_last_warning_reaches_a_tab_that_was_busy_as_the_log_ended() -> None:
+    busy = asyncio.Event()
+
+    async def output():
+        yield pb.ServiceLogsResponse(lines=[pb.LogLine(data=b"a line")])
+        await busy.wait()
+        yield pb.ServiceLogsResponse(warnings=["a node is down"])
+
+    warnings = []
+    async for message in websocket._newest_lines(output()):
+        busy.set()
+        # Until the log has been read to its end.
+        for _ in range(10):
+            await asyncio.sleep(0)
+        warnings += message["warnings"]
+
+    assert warnings == ["a node is down"]
+
+
+async def test_a_page_may_ask_for_the_logs_of_many_failing_services_at_once() -> None:
+    services = [a_service(f"web{number}") for number in range(3 * websocket.LOGS_AT_ONCE)]
+    async with the_pages(*services) as pages:
+        await pages.log_in()
+        async with pages.tab() as open_tab:
+            for number, service in enumerate(services):
+                await open_tab.socket.send_json({"id": number, "do": "logs", "of": service.id, "tail": 3})
+
+            ended = {(await open_tab.until("end"))["id"] for _ in services}
+
+            assert ended == set(range(len(services)))
+
+
+async def test_a_log_may_end_while_its_tab_is_being_closed() -> None:
+    ended = asyncio.Event()
+
+    class Log:
+        async def service_logs(self, *_: object) -> AsyncGenerator[pb.ServiceLogsResponse, None]:
+            yield pb.ServiceLogsResponse(lines=[pb.LogLine(data=b"a line")])
+            await ended.wait()
+
+    async with the_pages(a_service("web")) as pages:
+        pages.desk.control.log_source = Log()
+        await pages.log_in()
+        async with pages.tab() as open_tab:
+            await open_tab.socket.send_json({"id": 1, "do": "logs", "of": "web", "tail": 3})
+            await open_tab.until("lines")
+            (sending,) = (each for each in asyncio.all_tasks() if "_Tab._send" in repr(each))
+
+            # The tab waits for the answer to that, which the browser does not give yet.
+            await open_tab.socket.send_str("nonsense")
+            (connection,) = pages.tabs
+            while not connection.closed:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            ended.set()
+            await asyncio.wait({sending})
+
+            assert sending.exception() is None
+
+
+async def test_what_makes_no_sense_ends_the_tab_and_nothing_else() -> None:
+    async with the_pages(a_service("web")) as pages:
+        await pages.log_in()
+        for nonsense in (
+            "",
+            "[]",
+            "{",
+            '{"id": 1}',
+            '{"id": 1, "do": "format"}',
+            '{"id": true, "do": "logs"}',
+        ):
+            async with pages.tab() as open_tab:
+                await open_tab.next()
+                await open_tab.socket.send_str(nonsense)
+                while not open_tab.socket.closed:
+                    await open_tab.socket.receive()
+                assert open_tab.socket.close_code == 1008, nonsense
+
+
+async def test_a_page_that_is_opened_later_is_told_since_when_the_majority_is_lost(monkeypatch) -> None:
+    async with the_pages() as pages:
+        monkeypatch.setattr(pages.node, "info", lambda: pb.SwarmInfoResponse(majority_lost_seconds=600))
+        await pages.log_in()
+        async with pages.tab() as opened:
+            standing = (await opened.until("standing"))["standing"]
+
+    assert 0 < standing["lost"] < time.time() - 599

@@ -1,0 +1,261 @@
+"""What is called a problem, and what is not."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.monitoring.problems.detection import (
+    CRITICAL,
+    WARNING,
+    health_of,
+    manager_problems,
+    node_problem,
+    service_problem,
+)
+from swarmlet.monitoring.problems.jobs import job_problem
+from swarmlet.monitoring.rows import node_row, service_row, task_row
+from swarmlet.monitoring.view_model import NO_STANDING
+from tests.builders import NOW, a_job, a_node, a_service, a_task
+
+NOW_SECONDS = NOW.timestamp()
+
+
+def a_row(service: pb.Service, state: str, *, error: str = "", ago: float = 1, **more: Any) -> dict[str, Any]:
+    task = a_task(service, node_id="one")
+    task.spec_version.CopyFrom(service.spec_version)
+    return {
+        **task_row(task),
+        "state": state,
+        "error": error,
+        "since": NOW_SECONDS - ago,
+        "created": NOW_SECONDS - ago,
+        **more,
+    }
+
+
+def judged(service: pb.Service, *tasks: dict[str, Any]) -> tuple[str, str, str] | None:
+    row = service_row(service)
+    health = health_of(row, tasks, NOW_SECONDS)
+    if row["iteration"] is None:
+        found = service_problem(row, health, NOW_SECONDS)
+    else:
+        found = job_problem(row, health, tasks, NOW_SECONDS)
+    return None if found is None else (found.severity, found.title, found.reason)
+
+
+def test_a_service_that_runs_or_just_starts_is_no_problem() -> None:
+    service = a_service("web", replicas=2)
+
+    assert judged(service, a_row(service, "running"), a_row(service, "running", slot=2)) is None
+    assert judged(service, a_row(service, "preparing"), a_row(service, "preparing", slot=2)) is None
+    assert judged(a_service("web", replicas=0)) is None
+
+
+def test_what_does_not_run_says_why_in_full() -> None:
+    service = a_service("web", replicas=2)
+    reason = "No such image: web:typo " * 50
+    failed = a_row(service, "rejected", error=reason, desired="shutdown")
+    waiting = a_row(service, "ready", desired="ready")
+
+    assert judged(service, failed, waiting) == (CRITICAL, "web does not run", reason)
+    assert judged(service, failed, a_row(service, "running", slot=2)) == (
+        WARNING,
+        "web has 1 of 2 running",
+        reason,
+    )
+
+
+def test_a_task_that_starts_for_long_is_missed() -> None:
+    service = a_service("web")
+
+    assert judged(service, a_row(service, "pending", ago=31)) == (CRITICAL, "web does not run", "")
+
+
+def test_a_service_that_was_just_scaled_is_given_time_to_get_its_tasks() -> None:
+    service = a_service("web", replicas=2)
+    service.updated_at.FromDatetime(NOW - timedelta(seconds=1))
+    assert judged(service, a_row(service, "running", ago=600)) is None
+
+    service.updated_at.FromDatetime(NOW - timedelta(seconds=31))
+    assert judged(service, a_row(service, "running", ago=600)) == (WARNING, "web has 1 of 2 running", "")
+
+
+def test_a_failure_of_long_ago_is_not_why_a_task_starts_now() -> None:
+    service = a_service("web", replicas=2)
+    service.updated_at.FromDatetime(NOW - timedelta(days=2))
+    before = [
+        a_row(service, "failed", error="exit 137", ago=86_400, desired="shutdown"),
+        a_row(service, "running", ago=86_400),
+    ]
+
+    # As when the node of the other one is drained.
+    assert judged(service, *before, a_row(service, "preparing", slot=2)) is None
+    slow = a_row(service, "preparing", slot=2, ago=31)
+    assert judged(service, *before, slow) == (WARNING, "web has 1 of 2 running", "")
+
+    service.updated_at.FromDatetime(NOW - timedelta(seconds=1))
+    assert judged(service, *before) is None
+
+
+def test_a_paused_update_is_named_with_what_failed() -> None:
+    service = a_service("web")
+    service.update_status.state = pb.UPDATE_STATE_PAUSED
+    service.update_status.message = "update paused due to failure or early termination of task x"
+    tasks = [a_row(service, "running"), a_row(service, "failed", error="exit 1", desired="shutdown")]
+
+    assert judged(service, *tasks) == (
+        WARNING,
+        "The update of web is paused, 1 of 1 running",
+        "Image: image:1\nupdate paused due to failure or early termination of task x\nexit 1",
+    )
+
+
+def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> None:
+    service = a_service("web")
+    old = [a_row(service, "failed", error="exit 1", desired="shutdown", version=0) for _ in range(5)]
+    new = [a_row(service, "failed", error="exit 1", desired="shutdown") for _ in range(3)]
+
+    assert judged(service, a_row(service, "running"), *old) is None
+    assert judged(service, a_row(service, "running"), *new) == (
+        WARNING,
+        "web keeps failing, 1 of 1 running",
+        "exit 1",
+    )
+
+
+def test_a_job_is_a_problem_when_it_fails_and_none_when_it_is_done() -> None:
+    job = a_job("backup")
+    done = a_row(job, "complete", iteration=0, desired="complete")
+    failed = a_row(job, "failed", iteration=0, error="exit 2", desired="shutdown")
+
+    assert judged(job, done, failed) is None
+    assert judged(job, failed) == (WARNING, "Job backup fails", "exit 2")
+
+
+def test_a_job_on_every_node_counts_the_nodes_where_it_is_done_or_has_failed() -> None:
+    job = a_service("backup", mode=pb.ServiceMode(global_job=pb.GlobalJobMode()))
+    job.job_status.job_iteration.SetInParent()
+    tasks = [
+        a_row(job, "complete", iteration=0, desired="complete", slot=0, node="one"),
+        a_row(job, "complete", iteration=0, desired="complete", slot=0, node="two"),
+        a_row(job, "failed", iteration=0, desired="shutdown", slot=0, node="three", error="exit 2"),
+    ]
+
+    health = health_of(service_row(job), tasks, NOW_SECONDS)
+
+    assert (health.completed, health.wanted) == (2, 3)
+    assert judged(job, *tasks) == (WARNING, "Job backup fails", "exit 2")
+
+
+def test_a_node_that_is_down_is_critical_and_one_just_not_heard_of_is_waited_for() -> None:
+    row = node_row(a_node("one"))
+
+    assert node_problem({**row, "state": "ready"}, 0, NOW_SECONDS) is None
+    assert node_problem({**row, "state": "unknown", "since": NOW_SECONDS - 5}, 0, NOW_SECONDS) is None
+    down = node_problem({**row, "state": "down", "since": NOW_SECONDS - 5}, 3, NOW_SECONDS)
+    assert down is not None and (down.severity, down.facts) == (CRITICAL, {"tasks": 3})
+
+
+def standing_of(count, lost):
+    managers = [{"id": str(number), "reachable": number >= lost} for number in range(count)]
+    return {**NO_STANDING, "leader": "2", "managers": managers}
+
+
+@pytest.mark.parametrize(("count", "lost"), [(3, 1), (4, 1), (5, 2)])
+def test_lost_managers_that_leave_no_margin_are_one_problem_with_the_way_out(count, lost):
+    (found,) = manager_problems(standing_of(count, lost), {"0": "node1"}, {"0", "1"})
+
+    assert found.title == "The swarm cannot lose another manager"
+    assert found.reason.startswith(f"{lost} of {count} managers") and "node1" in found.reason
+    assert "node add" in found.advice and "node rm --uninstall" in found.advice
+
+
+def test_a_lost_manager_that_leaves_a_margin_is_named_once():
+    (found,) = manager_problems(standing_of(5, 1), {}, ())
+
+    assert found.reason == "1 more can be lost before nothing can be changed."
+    assert not [*manager_problems(standing_of(5, 1), {}, {"0"}), *manager_problems(standing_of(3, 0), {}, ())]
+
+
+def test_without_a_majority_the_way_out_comes_first() -> None:
+    standing = {**NO_STANDING, "warnings": ["2 of 3 managers are unreachable; bring one back"], "lost": 5}
+
+    (found,) = manager_problems(standing, {}, ())
+
+    assert (found.severity, found.reason) == (CRITICAL, "2 of 3 managers are unreachable; bring one back")
+
+
+def an_updated_service(state: pb.UpdateState.ValueType, *, ago: float = 120) -> pb.Service:
+    service = a_service("db")
+    service.previous_spec.CopyFrom(service.spec)
+    service.spec.task_template.placement.constraints.append("node.labels.db==here")
+    service.update_status.state = state
+    service.update_status.started_at.FromDatetime(NOW - timedelta(seconds=ago + 10))
+    service.update_status.completed_at.FromDatetime(NOW - timedelta(seconds=ago))
+    return service
+
+
+def offers_rollback(service: pb.Service, *tasks: dict[str, Any]) -> bool:
+    row = service_row(service)
+    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+    assert found is not None
+    return bool(found.facts["undo"])
+
+
+def an_unplaced_row(service: pb.Service) -> dict[str, Any]:
+    row = a_row(service, "pending", error="no suitable node")
+    del row["node"]
+    return row
+
+
+@pytest.mark.parametrize("state", [pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_UPDATING])
+def test_a_service_whose_node_is_down_waits_for_it_and_is_not_to_be_rolled_back(
+    state: pb.UpdateState.ValueType,
+) -> None:
+    service = an_updated_service(state)
+    row, nodes = service_row(service), {"one": node_row(a_node("manager1", state=pb.NODE_STATE_DOWN))}
+    tasks = [a_row(service, "running", desired="shutdown", ago=125), an_unplaced_row(service)]
+
+    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS, nodes)
+
+    assert found is not None and not found.facts["undo"]
+    assert found.reason.startswith("It waits for manager1 to come back")
+
+
+@pytest.mark.parametrize(
+    ("state", "ago", "is_offered"),
+    [
+        (pb.UPDATE_STATE_PAUSED, 10**6, True),
+        (pb.UPDATE_STATE_UPDATING, 1, True),
+        (pb.UPDATE_STATE_COMPLETED, 120, True),
+        (pb.UPDATE_STATE_COMPLETED, 10**6, False),
+        (pb.UPDATE_STATE_ROLLBACK_PAUSED, 1, False),
+        (pb.UPDATE_STATE_ROLLBACK_COMPLETED, 1, False),
+    ],
+)
+def test_failing_tasks_are_blamed_on_a_recent_update_only(
+    state: pb.UpdateState.ValueType, ago: float, is_offered: bool
+) -> None:
+    service = an_updated_service(state, ago=ago)
+    failed = a_row(service, "failed", error="exit 1", desired="shutdown")
+
+    assert offers_rollback(service, failed) == is_offered
+    # Scaling, for example.
+    service.previous_spec.task_template.CopyFrom(service.spec.task_template)
+    assert not offers_rollback(service, failed)
+
+
+def test_an_update_whose_tasks_never_found_a_node_is_blamed() -> None:
+    service = an_updated_service(pb.UPDATE_STATE_COMPLETED)
+
+    assert offers_rollback(service, an_unplaced_row(service))
+
+
+def test_paused_schedules_are_a_problem() -> None:
+    (found,) = manager_problems({**NO_STANDING, "leader": "1", "schedulesPaused": True}, {}, ())
+
+    assert found.title == "Schedules are paused" and "swarm resume" in found.reason

@@ -1,0 +1,57 @@
+"""The overview does not say that all is well while a service may be on the wrong copy of its data."""
+
+import json
+
+from swarmlet.api import pb
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node, a_service, a_task
+
+CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
+
+
+def titles(*more, holders="ab", left_on="", unnamed=(), written=None):
+    nodes = [a_node(name, id=name) for name in "ab"]
+    for node in nodes:
+        node.description.volumes.names.extend(["data"] if node.id in holders else [])
+        if written is not None and node.id in holders:
+            node.description.volumes.folders.add(name="data", is_written=node.id in written)
+    nodes[0].description.volumes.unnamed.extend(unnamed)
+    service = a_service("db", replicas=1)
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
+    )
+    task = a_task(service, node_id="b", state=pb.TASK_STATE_RUNNING)
+    task.left_volumes_on = left_on
+    view_model = ViewModel({**NO_STANDING, "leader": "a"})
+    view_model.apply(pb.WatchEvent(object=wrap(value)) for value in (*nodes, service, task, *more))
+    view_model.changes(NOW.timestamp())
+    return [problem["title"] for problem in json.loads(f"{{{view_model.snapshot()}}}")["problems"]]
+
+
+def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
+    assert titles(holders="b") == []
+    assert titles() == ["Volume data of db is on 2 nodes"]
+    assert titles(CLAIM) == []
+
+
+def test_folder_of_a_project_is_a_problem_only_if_tasks_do_not_see_its_data():
+    assert titles(written="") == titles(written="b") == []
+    assert (
+        titles(written="a")
+        == titles(written="ab")
+        == ["db has written to a folder that its nodes do not share"]
+    )
+
+
+def test_task_that_left_its_sticky_volume_is_a_problem_while_the_old_data_is_there():
+    assert titles(left_on="a") == ["db has left its data behind"]
+    assert titles(left_on="a", holders="b") == []
+
+
+def test_data_in_an_unnamed_volume_is_a_problem_unless_it_is_claimed():
+    unnamed = [pb.UnnamedVolume(name="f" * 64, service="db", target="/db", has_data=True)]
+    claim = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="f" * 64, node_id="a"))
+
+    assert titles(holders="b", unnamed=unnamed) == ["db has left data in a volume without a name"]
+    assert titles(claim, holders="b", unnamed=unnamed) == []

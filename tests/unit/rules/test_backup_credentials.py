@@ -1,0 +1,82 @@
+"""The secret of backups as people save it, and the shell code that takes it and the frames."""
+
+import subprocess
+
+import pytest
+
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.rules.backups import credentials, frames
+from swarmlet.rules.backups.credentials import ENTRYPOINT, parse_credentials, setup_line
+
+S3, SFTP = "s3:https://s3.test/bucket", "sftp:me@files.test:/backups"
+PASSWORDS = "RESTIC_PASSWORD=hidden1\nSWARMLET_BACKUP_PASSPHRASE=hidden2\n"
+KEY = "-----BEGIN TEST PRIVATE KEY-----\naGlkZGVu\n-----END TEST PRIVATE KEY-----\n"
+HOST_KEY = "[files.test]:22 ssh-ed25519 AAAA\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_secret_is_read_as_people_save_it(encoding, newline):
+    text = f"# ours\n{PASSWORDS}\n{KEY}{HOST_KEY}export AWS_ACCESS_KEY_ID='ä b'"
+
+    found = parse_credentials(text.replace("\n", newline).encode(encoding), SFTP)
+
+    assert found.variables == {"RESTIC_PASSWORD": "hidden1", "AWS_ACCESS_KEY_ID": "ä b"}
+    assert (found.passphrase, found.private_key, found.known_hosts) == ("hidden2", KEY, HOST_KEY)
+
+
+@pytest.mark.parametrize(
+    ("text", "repository", "error"),
+    [
+        ("hidden", S3, "line 1 is neither"),
+        (f"{KEY}RESTIC_PASWORD=hidden", S3, "line 4 is neither"),
+        ("RESTIC_PASSWORD=hidden", S3, "no line SWARMLET_BACKUP_PASSPHRASE="),
+        (PASSWORDS.replace("hidden1", ""), S3, "no line RESTIC_PASSWORD="),
+        (PASSWORDS.replace("hidden1", "hidden2"), S3, "must differ"),
+        (PASSWORDS + HOST_KEY, SFTP, "no private key"),
+        (PASSWORDS + KEY, SFTP, "ssh-keyscan"),
+        (PASSWORDS * 2_000, S3, "larger than 64 KiB"),
+    ],
+    ids=lambda value: value[:24],
+)
+def test_unusable_secret_is_refused_without_its_content(text, repository, error):
+    with pytest.raises(InvalidArgument, match=error) as raised:
+        parse_credentials(text.encode(), repository)
+
+    assert "hidden" not in str(raised.value)
+
+
+def test_restic_gets_the_password_unchanged_and_never_the_passphrase(tmp_path, monkeypatch):
+    monkeypatch.setattr(credentials, "DIRECTORY", str(tmp_path))
+    password = r"a'b \n \c $(echo) %s `x` \\"
+    found = parse_credentials((PASSWORDS.replace("hidden1", password) + KEY).encode(), S3)
+    (tmp_path / "restic").write_text('#!/bin/sh\nprintf "%s|" "$RESTIC_PASSWORD" "$@"; cat <&3')
+    (tmp_path / "restic").chmod(0o755)
+    line = setup_line(S3, found)
+
+    output = subprocess.check_output(
+        [*ENTRYPOINT, "backup"], input=line + b"data", env={"PATH": f"{tmp_path}:/usr/bin:/bin"}
+    )
+
+    assert output.decode() == f"{password}|backup|data"
+    assert (tmp_path / "key").read_text() == KEY
+    assert b"hidden2" not in line
+
+
+def read_frames(data):
+    arguments = frames.backup_arguments("/file")
+    reader = arguments[arguments.index("--") + 1 :]
+    return subprocess.run(["sh", "-c", '"$@" 3<&0', "sh", *reader], input=data, capture_output=True)
+
+
+def test_frames_are_complete_only_with_their_end():
+    data = frames.frame(b"0\n") + frames.frame(b"") + frames.frame(b"rows") + frames.END
+
+    assert (read_frames(data).returncode, read_frames(data).stdout) == (0, b"0\nrows")
+    assert {read_frames(data[:length]).returncode for length in range(len(data))} == {1}
+
+
+def test_failure_in_frames_is_the_readers_error():
+    done = read_frames(frames.frame(b"half") + frames.failure("status 3:\n0\n") + frames.END)
+
+    assert (done.returncode, done.stderr) == (1, b"status 3: 0\n")

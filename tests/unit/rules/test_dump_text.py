@@ -1,0 +1,86 @@
+"""What a restore learns from a dump, and from the errors of the client that loads it."""
+
+import pytest
+
+from swarmlet.rules.backups import dump_text
+from swarmlet.rules.backups.dump_text import ClientErrors, DumpContents
+
+POSTGRES = rb"""\connect shop
+CREATE FUNCTION f() AS $$
+COPY public.no_table (a) FROM stdin;
+$$;
+-- Data for Name: my notes; Type: TABLE DATA; Schema: public; Owner: boss
+--
+
+COPY public."my notes" (text) FROM stdin;
+\\connect elsewhere
+
+-- Data for Name: a row
+\.
+-- Data for Name: bare; Type: TABLE DATA; Schema: public; Owner: boss
+COPY public.bare  FROM stdin;
+\.
+"""
+MYSQL = rb"""USE `shop`;
+-- Dumping data for table `it's`
+--
+
+LOCK TABLES `it's` WRITE;
+INSERT INTO `it's` VALUES (1,'a),(b'),(2,'\\'),(3,'\'),(');
+INSERT INTO `it's` (`n`, `text`) VALUES
+(4,NULL),
+(5,'');
+UNLOCK TABLES;
+CREATE TRIGGER t BEFORE INSERT ON a FOR EACH ROW
+INSERT INTO `log` VALUES (1);
+"""
+
+
+@pytest.mark.parametrize("size", [1, 7, 10_000])
+@pytest.mark.parametrize(
+    ("database", "dump", "tables"),
+    [
+        ("postgres", POSTGRES, [(b'public."my notes"', 3), (b"public.bare", 0)]),
+        ("mysql", MYSQL, [(b"`it's`", 5)]),
+    ],
+    ids=["postgres", "mysql"],
+)
+def test_rows_are_counted_however_the_dump_is_cut(database, dump, tables, size):
+    contents = DumpContents(database)
+
+    for start in range(0, len(dump), size):
+        contents.feed(dump[start : start + size])
+
+    assert [(table.name, table.rows) for table in contents.tables] == tables
+    assert contents.count_queries().splitlines()[:2] == [
+        dump.splitlines()[0],
+        b"SELECT COUNT(*) FROM %b;" % tables[0][0],
+    ]
+
+
+def test_row_of_any_length_counts_once(monkeypatch):
+    monkeypatch.setattr(dump_text, "LINE_BYTES_MAX", 100)
+    contents = DumpContents("mysql")
+
+    for chunk in (b"-- Dumping data for table `t`\nINSERT INTO `t` VALUES ('", *[b"),(" * 30] * 50, b"');\n"):
+        contents.feed(chunk)
+
+    assert contents.tables[0].rows == 1
+
+
+@pytest.mark.parametrize(
+    ("said", "is_error", "is_shown"),
+    [
+        (b'ERROR:  role "postgres" already exists\nERROR:  database "shop" already exists\n', False, False),
+        (b"NOTICE:  no ERROR here\n", False, True),
+        (b'psql:<stdin>:9: ERROR:  relation "users" already exists\n' + b"NOTICE: more\n" * 500, True, True),
+        (b"ERROR 1062 (23000) at line 4: Duplicate entry\n", True, True),
+    ],
+    ids=["harmless", "notice", "early", "mysql"],
+)
+def test_errors_in_sql_are_told_from_remarks(said, is_error, is_shown):
+    errors = ClientErrors()
+
+    errors.feed(said)
+
+    assert (bool(errors.first_error), bool(errors.end)) == (is_error, is_shown)

@@ -1,0 +1,248 @@
+"""The networks that containers of users may join, and who has: with an engine that is a few dicts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from swarmlet.api import networks, pb
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.networks import standalone_containers as module
+from swarmlet.runtime.docker.networks.engine_networks import NETWORK_LABEL, EngineNetworks
+from swarmlet.runtime.docker.networks.standalone_containers import StandaloneNetworks
+from tests.builders import a_service, a_task
+
+SHARE = "10.0.1.224/28"
+
+
+@dataclass
+class FakeEngine:
+    """Implements what is used of `docker_engine.Engine`."""
+
+    made: dict[str, dict[str, Any]] = field(default_factory=dict)
+    containers: dict[str, dict[str, Any]] = field(default_factory=dict)
+    held: set[str] = field(default_factory=set)
+    silent: bool = False
+
+    async def call(self, method: Any, *args: Any, **options: Any) -> Any:
+        await asyncio.sleep(0)
+        if self.silent:
+            await asyncio.Event().wait()
+        return getattr(self, method.__name__)(*args, **options)
+
+    find = call
+
+    def inspect_network(self, name: str) -> dict[str, Any]:
+        return self.made[name]
+
+    def create_network(
+        self, name: str, labels: Any, ipam: Any = None, enable_ipv6: bool = False, **_: Any
+    ) -> None:
+        self.made[name] = {
+            "Name": name,
+            "Labels": labels,
+            "IPAM": ipam,
+            "EnableIPv6": enable_ipv6,
+            "Containers": {},
+        }
+
+    def remove_network(self, name: str) -> None:
+        if name in self.held:
+            raise EngineRefused(403, "has active endpoints")
+        del self.made[name]
+
+    async def inspect(self, container: str) -> dict[str, Any] | None:
+        return self.containers.get(container)
+
+    def networks(self, names: Sequence[str] = (), filters: Any = None) -> list[dict[str, Any]]:
+        label = (filters or {}).get("label", ())
+
+        def has(labels: dict[str, str], desired: str) -> bool:
+            key, equals, value = desired.partition("=")
+            return key in labels and (not equals or labels[key] == value)
+
+        return [
+            each
+            for each in self.made.values()
+            if (not names or each["Name"] in names) and all(has(each["Labels"], desired) for desired in label)
+        ]
+
+    def range_of(self, name: str) -> str:
+        return str(self.made[name]["IPAM"]["Config"][0]["IPRange"] or "")
+
+
+@dataclass
+class Node:
+    engine: FakeEngine
+    made: EngineNetworks
+    guests: StandaloneNetworks
+
+    def offer(self, *known: pb.Network) -> None:
+        self.guests.offer({network.id: network for network in known})
+
+    async def until(self, true: Callable[[], bool]) -> None:
+        async with asyncio.timeout(20):
+            while not true():  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+
+
+@pytest.fixture
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr(module, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(module, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(module, "REQUEST_INTERVAL_SECONDS", 0.05)
+    engine = FakeEngine()
+    made = EngineNetworks(engine, "here")  # type: ignore[arg-type]
+    made.why_no_overlays = ""
+    found = Node(engine, made, StandaloneNetworks(engine, made))  # type: ignore[arg-type]
+    yield found
+    await found.guests.close()
+
+
+def an_attachable(name: str = "front", share: str = SHARE) -> pb.Network:
+    network = pb.Network(id=f"id-{name}", spec=pb.NetworkSpec(name=name, attachable=True))
+    network.driver_state.name = networks.OVERLAY
+    network.ipam_options.configs.add(subnet="10.0.1.0/24", gateway="10.0.1.1")
+    if share:
+        network.share.CopyFrom(pb.NodeShare(network_id=network.id, ip_range=share, prefix_length=24))
+    return network
+
+
+async def test_the_engine_has_attachable_networks_for_as_long_as_the_node_knows_of_them(node: Node) -> None:
+    closed = an_attachable("closed")
+    closed.spec.attachable = False
+
+    node.offer(an_attachable(), closed)
+    await node.until(lambda: "front" in node.engine.made)
+    assert list(node.engine.made) == ["front"]
+    assert node.engine.range_of("front") == SHARE
+    assert node.engine.made["front"]["Labels"][NETWORK_LABEL] == "id-front"
+
+    node.offer(closed)
+    await node.until(lambda: not node.engine.made)
+
+
+async def test_guests_get_ipv6_addresses_of_the_range_that_goes_with_the_share(node: Node) -> None:
+    network = an_attachable()
+    node.offer(network)
+    await node.until(lambda: "front" in node.engine.made)
+    assert not node.engine.made["front"]["EnableIPv6"]
+    dual = pb.Network()
+    dual.CopyFrom(network)
+    dual.ipam_options.configs.add(subnet="fd00:1::/64", gateway="fd00:1::1")
+
+    node.offer(dual)
+
+    await node.until(lambda: node.engine.made.get("front", {}).get("EnableIPv6", False))
+    four, six = node.engine.made["front"]["IPAM"]["Config"]
+    assert four["IPRange"] == SHARE
+    assert (six["Subnet"], six["Gateway"]) == ("fd00:1::/64", "fd00:1::1")
+    assert six["IPRange"] == networks.ipv6_range(network.share, dual.ipam_options.configs[1])
+
+
+async def test_what_somebody_removed_by_hand_comes_back(node: Node) -> None:
+    node.offer(an_attachable())
+    await node.until(lambda: "front" in node.engine.made)
+
+    node.engine.made.clear()
+
+    await node.until(lambda: "front" in node.engine.made)
+
+
+async def test_a_network_without_a_share_is_there_to_say_why_nobody_can_join(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SHARE_SECONDS", 3600.0)
+
+    node.offer(an_attachable(share=""))
+    await asyncio.sleep(0.05)
+    assert not node.engine.made
+    monkeypatch.setattr(module, "SHARE_SECONDS", 0.0)
+    await node.until(lambda: "front" in node.engine.made)
+    node.offer(an_attachable())
+
+    await node.until(lambda: "front" in node.engine.made and node.engine.range_of("front") == SHARE)
+
+
+async def test_a_network_that_tasks_are_on_gets_its_share_when_they_have_gone(node: Node) -> None:
+    task = a_task(a_service())
+    attachment = task.networks_attachments.add(addresses=["10.0.1.5/24"])
+    attachment.network.CopyFrom(an_attachable(share=""))
+    await node.made.endpoints(task)
+
+    node.offer(an_attachable())
+    await asyncio.sleep(0.05)
+    assert node.engine.range_of("front") == ""
+    await node.made.release(task)
+
+    await node.until(lambda: "front" in node.engine.made and node.engine.range_of("front") == SHARE)
+
+
+async def test_a_removed_network_stays_until_its_last_container_has_gone(node: Node) -> None:
+    node.offer(an_attachable())
+    await node.until(lambda: "front" in node.engine.made)
+    node.engine.held.add("front")
+
+    node.offer()
+    await asyncio.sleep(0.05)
+    assert "front" in node.engine.made
+    node.engine.held.clear()
+
+    await node.until(lambda: not node.engine.made)
+
+
+async def test_guests_are_called_as_the_engine_calls_them(node: Node) -> None:
+    node.offer(an_attachable())
+    await node.until(lambda: "front" in node.engine.made)
+    standalone = pb.Guest(endpoint_id="e1", network_id="id-front", address="10.0.1.225/24")
+    places = node.engine.made["front"]["Containers"]
+
+    places["ep-e1"] = {"EndpointID": "e1", "Name": "probe"}
+    (starting,) = await node.guests.named([standalone])
+    assert (starting.name, starting.container_id) == ("probe", "")
+
+    del places["ep-e1"]
+    places["c1"] = {"EndpointID": "e1", "Name": "probe"}
+    place = {"EndpointID": "e1", "Aliases": ["asker", "c1"]}
+    node.engine.containers["c1"] = {"Name": "/probe", "NetworkSettings": {"Networks": {"front": place}}}
+    (running,) = await node.guests.named([standalone])
+    assert (running.name, running.container_id, list(running.aliases)) == ("probe", "c1", ["asker", "c1"])
+    assert running.address == standalone.address
+
+    node.engine.silent = True
+    assert await node.guests.named([standalone]) == [running]
+
+
+@pytest.mark.parametrize("driver", [networks.OVERLAY, "macvlan"])
+async def test_options_that_a_service_gives_a_networks_driver_reach_its_containers(
+    node: Node, driver: str
+) -> None:
+    network = an_attachable()
+    network.spec.driver_configuration.name = network.driver_state.name = driver
+    task = a_task(a_service())
+    task.networks_attachments.add(network=network, addresses=["10.0.1.5/24"])
+    task.spec.networks.add(target=network.id, driver_opts={"com.docker.network.endpoint.ifname": "lan0"})
+
+    [endpoint] = await node.made.endpoints(task)
+
+    assert endpoint.settings["DriverOpts"]["com.docker.network.endpoint.ifname"] == "lan0"
+
+
+async def test_a_network_from_before_the_ipam_driver_is_replaced_once_nothing_runs_on_it(node: Node) -> None:
+    node.offer(an_attachable())
+    await node.until(lambda: "front" in node.engine.made)
+    before = node.engine.made["front"]
+    before["Containers"]["c1"] = {"EndpointID": "e1"}
+
+    node.made.has_ipam = True
+    assert await node.made.keep(an_attachable())
+    assert node.engine.made["front"] is before
+    before["Containers"].clear()
+
+    await node.until(lambda: node.engine.made.get("front", before) is not before)
+    assert node.engine.made["front"]["IPAM"]["Driver"] == networks.ENGINE_IPAM_DRIVER
+    assert node.engine.range_of("front") == ""
