@@ -30,11 +30,11 @@ class RoleFollower:
     _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
-        self._wanted = self.certified()
+        self.wanted = self.certified()
 
     def wants(self, role: pb.NodeRole.ValueType) -> None:
         """Records the role that the leader wants this node to have."""
-        self._wanted = role
+        self.wanted = role
         self._reported.set()
 
     def manager_ended(self) -> None:
@@ -54,13 +54,13 @@ class RoleFollower:
 
     async def _follow(self) -> bool:
         # A manager keeps its role until the raft group has removed it.
-        if self.has_manager() or pb.NODE_ROLE_MANAGER not in (self._wanted, self.certified()):
+        if self.has_manager() or pb.NODE_ROLE_MANAGER not in (self.wanted, self.certified()):
             return True
         try:
             await self.renew()
             if self.certified() == pb.NODE_ROLE_MANAGER:
                 await self.begin_manager()
         except (SwarmletError, OSError) as error:
-            log.warning("role not changed yet", desired_role=pb.NodeRole.Name(self._wanted), error=str(error))
+            log.warning("role not changed yet", desired_role=pb.NodeRole.Name(self.wanted), error=str(error))
             return False
         return True

@@ -330,7 +330,8 @@ class SwarmNode:
     async def _require_worker(self) -> None:
         """Raises FailedPrecondition on a manager. Waits for one that has just been demoted."""
         own = self.manager and self.manager.store.view.nodes.get(self.identity.node_id)
-        if own and own.spec.role == pb.NODE_ROLE_WORKER:
+        # The group may remove this manager before its own log has applied the demotion.
+        if own and pb.NODE_ROLE_WORKER in (own.spec.role, self._role.wanted):
             managing = [task for task in self._tasks if task.get_name() == "manager"]
             await asyncio.wait(managing, timeout=DEMOTION_SECONDS)
         if self.manager is not None:

@@ -96,9 +96,9 @@ def test_many_changes_asked_for_at_once_end_in_what_the_nodes_say(group: Command
 
 
 def test_a_manager_can_leave_as_soon_as_it_has_been_demoted(group: Commands) -> None:
-    leaving = group.leader()
-    ask = next(name for name in MANAGERS if name != leaving)
-    group.swarmlet("node", "demote", leaving, node=leaving)
+    ask = group.leader()
+    leaving = next(name for name in MANAGERS if name != ask)
+    group.swarmlet("node", "demote", leaving, node=ask)
 
     assert "Node left the swarm" in group.swarmlet("swarm", "leave", node=leaving)
 
