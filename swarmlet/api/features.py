@@ -20,6 +20,7 @@ and references between objects among them; and with another form of the snapshot
 send each other. Until the swarm has that level (`Tables.feature_level`), nothing of the kind
 is written, and the old rules hold.
 
+A field of a spec that needs a level has it in the proto: `field_marks.require_features` checks that.
 Fields that are only stored need no level: managers that do not know them keep them. Nor do messages
 between managers and agents, as both ignore what they do not know; where that is not enough, a
 node's description says which level its version knows.

@@ -1,88 +1,55 @@
-"""Preserves the fields of a service that a client of the Engine API, or its API version, does not know.
+"""Preserves the fields of a spec that a client of the Engine API, or its API version, does not know.
 
 Such clients read a spec, change it, and send it back without the keys that they do not know. Those
-settings would be lost, so they stay as they are; `swarmlet service update` can change them.
+settings would be lost, so they stay as they are; Swarmlet's own commands can change them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
+from swarmlet.api.field_marks import leads_to_marks, marked_fields
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 
-M = TypeVar("M", pb.Mount, pb.PortConfig, pb.SecretReference, pb.ConfigReference)
+_KEYS: Final = {
+    "Mount": attrgetter("type", "source", "target", "read_only"),
+    "SecretReference": attrgetter("secret_name", "file.name"),
+    "ConfigReference": attrgetter("config_name", "file.name"),
+    "PortConfig": attrgetter("protocol", "target_port", "published_port", "publish_mode"),
+}
+"""By message: what tells the entries of a list apart."""
 
-NEVER: Final[Version] = (9999, 0)
 
-_PRESERVED: Final[tuple[tuple[str, str, Version], ...]] = (
-    # Where it is, what it is called, and the first version whose clients know it.
-    ("", "follow_image_ns", NEVER),
-    ("", "backup", NEVER),
-    ("", "canary", NEVER),
-    ("", "pre_start", NEVER),
-    ("mode.replicated", "autoscale", NEVER),
-    ("mode.replicated", "stopped_replicas", NEVER),
-    ("endpoint_spec", "routes", NEVER),
-    ("mode.replicated_job", "schedule", NEVER),
-    ("mode.global_job", "schedule", NEVER),
-    ("task_template.restart_policy", "max_delay_ns", NEVER),
-    ("task_template.placement", "sticky_volumes", NEVER),
-    ("task_template.placement", "sticky_wait_ns", NEVER),
-    ("task_template.placement", "pin_volumes", NEVER),
-    ("task_template.placement", "single_writer", NEVER),
-    ("task_template.container_spec.privileges", "privileged", NEVER),
-    ("task_template.container_spec.privileges", "devices", NEVER),
-    ("task_template.container_spec.privileges", "device_requests", NEVER),
-    ("task_template.container_spec.privileges", "unconfined_system_paths", NEVER),
-    ("task_template.resources", "swap_bytes", (1, 52)),
-    ("task_template.resources", "memory_swappiness", (1, 52)),
-    ("task_template.container_spec", "oom_score_adj", (1, 46)),
-    ("task_template.container_spec.privileges", "seccomp", (1, 44)),
-    ("task_template.container_spec.privileges", "apparmor", (1, 44)),
-    ("task_template.container_spec.privileges", "no_new_privileges", (1, 44)),
-    ("task_template.container_spec.healthcheck", "start_interval_ns", (1, 44)),
-)
-_PRESERVED_OF_MOUNTS: Final[tuple[tuple[str, str, Version], ...]] = (
-    ("bind_options", "create_mountpoint", (1, 42)),
-    ("bind_options", "read_only_non_recursive", (1, 44)),
-    ("bind_options", "read_only_force_recursive", (1, 44)),
-    ("volume_options", "subpath", (1, 45)),
-    ("tmpfs_options", "options", (1, 46)),
-)
-# What tells entries apart.
-_MOUNT_KEY = attrgetter("type", "source", "target", "read_only")
-_SECRET_KEY = attrgetter("secret_name", "file.name")
-_CONFIG_KEY = attrgetter("config_name", "file.name")
-_PORT_KEY = attrgetter("protocol", "target_port", "published_port", "publish_mode")
+def keep_unknown(requested: Message, current: Message, version: Version) -> None:
+    """Adds to `requested` the present values of the fields whose `docker_api` in the proto is a later one."""
+    marks = marked_fields(current.DESCRIPTOR, pb.docker_api)
+    given = {field.name for field, _ in requested.ListFields()}
+    for field, value in current.ListFields():
+        since, is_given = marks.get(field.name), field.name in given
+        if since and (since == "none" or version < tuple(map(int, since.split(".")))):
+            if not is_given:
+                requested.MergeFrom(type(requested)(**{field.name: value}))
+        elif not leads_to_marks(field, pb.docker_api):
+            continue
+        elif field.is_repeated:
+            key = _KEYS[field.message_type.name]
+            before = {key(entry): entry for entry in value}
+            for entry in (each for each in getattr(requested, field.name) if key(each) in before):
+                keep_unknown(entry, before[key(entry)], version)
+        # A client that leaves out a mode, or a setting that it has learned, wants all of it gone.
+        elif is_given or not (since or field.containing_oneof):
+            keep_unknown(getattr(requested, field.name), value, version)
 
 
 def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version: Version) -> None:
     """Adds to `requested` the present settings that a client of this version does not know."""
-    for path, name, known_since in _PRESERVED:
-        if version < known_since:
-            _keep(requested, current, path.split(".") if path else [], name)
-    mounts, before = (spec.task_template.container_spec.mounts for spec in (requested, current))
-    for mount, known_mount in _known(mounts, before, _MOUNT_KEY):
-        for path, name, known_since in _PRESERVED_OF_MOUNTS:
-            if version < known_since:
-                _keep(mount, known_mount, [path], name)
-    configs, earlier = (spec.task_template.container_spec.configs for spec in (requested, current))
-    for config, known_config in _known(configs, earlier, _CONFIG_KEY):
-        for name in ("archive_part", "writable"):
-            _keep(config, known_config, ["file"], name)
-    for port, known_port in _known(requested.endpoint_spec.ports, current.endpoint_spec.ports, _PORT_KEY):
-        for name in ("host_ip", "source"):
-            _keep(port, known_port, [], name)
-    secrets, secrets_before = (spec.task_template.container_spec.secrets for spec in (requested, current))
-    for secret, known_secret in _known(secrets, secrets_before, _SECRET_KEY):
-        _keep(secret, known_secret, [], "env")
+    keep_unknown(requested, current, version)
     for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
             return  # It is to be refused, not taken for the present form.
@@ -117,25 +84,3 @@ def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     if not task.container_spec.dns_config.ByteSize():
         task.container_spec.ClearField("dns_config")
     return meant
-
-
-def _keep(requested: Message, current: Message, path: list[str], name: str) -> None:
-    for step in path:
-        if not current.HasField(step):
-            return
-        oneof = current.DESCRIPTOR.fields_by_name[step].containing_oneof
-        if oneof is not None and requested.WhichOneof(oneof.name) != step:
-            return
-        requested, current = getattr(requested, step), getattr(current, step)
-    if _has(current, name) and not _has(requested, name):
-        requested.MergeFrom(type(requested)(**{name: getattr(current, name)}))
-
-
-def _has(message: Message, name: str) -> bool:
-    return any(field.name == name for field, _ in message.ListFields())
-
-
-def _known(requested: Iterable[M], current: Iterable[M], key: Callable[[M], object]) -> Iterator[tuple[M, M]]:
-    """Pairs each requested entry with the current one of the same key, if there is one."""
-    before = {key(entry): entry for entry in current}
-    return ((entry, before[key(entry)]) for entry in requested if key(entry) in before)

@@ -12,7 +12,9 @@ from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import flag, json_of, object_version, strict_flag
+from swarmlet.engineapi.preserve_fields import keep_unknown
 from swarmlet.engineapi.responses import done, json_response
+from swarmlet.engineapi.versions import version_of
 from swarmlet.transport.addresses import DEFAULT_PORT, host_of
 
 
@@ -31,19 +33,7 @@ async def update(request: web.Request) -> web.Response:
     )
     current = (await control.get_cluster(pb.GetClusterRequest())).cluster.spec
     _check_own_settings(requested.spec, current)
-    # Docker's clients do not know these, and leave them out of what they send back.
-    requested.spec.allowed_privileges[:] = current.allowed_privileges
-    requested.spec.publish_ipv6 = current.publish_ipv6
-    requested.spec.orchestration.rebalance = current.orchestration.rebalance
-    requested.spec.orchestration.pin_volumes = current.orchestration.pin_volumes
-    if current.HasField("image_cleanup") and not requested.spec.HasField("image_cleanup"):
-        requested.spec.image_cleanup.CopyFrom(current.image_cleanup)
-    if current.HasField("acme") and not requested.spec.HasField("acme"):
-        requested.spec.acme.CopyFrom(current.acme)
-    if current.HasField("router") and not requested.spec.HasField("router"):
-        requested.spec.router.CopyFrom(current.router)
-    if current.HasField("backup") and not requested.spec.HasField("backup"):
-        requested.spec.backup.CopyFrom(current.backup)
+    keep_unknown(requested.spec, current, version_of(request))
     await control.update_cluster(requested)
     return done()
 

@@ -2101,7 +2101,7 @@ class BackupPolicy(_message.Message):
     timeout_ns: _builtins.int
     """How long a backup may take; 0 is 1 h with `stop`, and 6 h otherwise."""
     database: _builtins.str
-    """"postgres", "mariadb" or "mysql": stands for both commands. From feature level 5 on."""
+    """"postgres", "mariadb" or "mysql": stands for both commands."""
     def __init__(
         self,
         *,

@@ -9,12 +9,16 @@ from urllib.parse import urlsplit
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, IPV6_PORTS_LEVEL, ROUTE_TRAFFIC_LEVEL, require_feature
+from swarmlet.api.features import (
+    DEPLOYMENTS_LEVEL,
+    ROUTE_TRAFFIC_LEVEL,
+    require_feature,
+)
+from swarmlet.api.field_marks import require_features
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.base import ControlBase
-from swarmlet.control.resources.volumes import require_claims
 from swarmlet.control.validation.acme_settings import check_acme_secrets, validate_acme
 from swarmlet.control.validation.backups import check_config
 from swarmlet.control.validation.privileges import validate_allowed
@@ -50,12 +54,9 @@ class Clusters(ControlBase):
             changed = pb.Cluster()
             changed.CopyFrom(current)
             if request.HasField("spec"):
-                if request.spec.orchestration.pin_volumes:
-                    require_claims(transaction.view)
-                if request.spec.publish_ipv6 and not current.spec.publish_ipv6:
-                    require_feature("--publish-ipv6", IPV6_PORTS_LEVEL, transaction.view.feature_level)
+                require_features(request.spec, transaction.view.feature_level, current.spec)
                 validate_cluster_changes(request.spec, current.spec)
-                check_proxies(transaction.view, request.spec.router)
+                check_proxies(request.spec.router)
                 if request.spec.acme != current.spec.acme:
                     check_acme_secrets(transaction.view, request.spec.acme)
                 if request.spec.backup != current.spec.backup:
@@ -100,12 +101,7 @@ def set_unlock_key(cluster: pb.Cluster, *, rotate: bool = False, rng: random.Ran
 def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster, login: bytes) -> None:
     """Checks the router's new settings, and stores the login for its image. Raises SwarmletError."""
     old, new = current.spec.router, changed.spec.router
-    if new.access_log and not old.access_log:
-        require_feature("--router-access-log", ROUTE_TRAFFIC_LEVEL, view.feature_level)
-    if new.no_metrics and not old.no_metrics:
-        require_feature("--router-metrics=false", ROUTE_TRAFFIC_LEVEL, view.feature_level)
     if new.keep_paths and not old.keep_paths:
-        require_feature("--router-keep-paths", ROUTE_TRAFFIC_LEVEL, view.feature_level)
         # Their routers would pass /api/../admin on to the tasks of /api.
         for node in view.nodes:
             if not why_no_routes(node) and node.description.feature_level < ROUTE_TRAFFIC_LEVEL:

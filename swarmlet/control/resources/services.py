@@ -9,14 +9,11 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import (
     DEFERRED_DATA_LEVEL,
-    DEPLOYMENTS_LEVEL,
     IPV6_PORTS_LEVEL,
-    PROJECT_FILES_LEVEL,
     PROJECT_FOLDERS_LEVEL,
-    SECRET_VARIABLES_LEVEL,
-    VOLUME_SAFEGUARDS_LEVEL,
     require_feature,
 )
+from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, is_job, schedule_of
 from swarmlet.control import filters
@@ -34,7 +31,7 @@ from swarmlet.control.resources.revisions import (
 )
 from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
-from swarmlet.control.resources.volumes import check_volumes_stay, require_claims
+from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation import backups
 from swarmlet.control.validation.holds import check_holds
 from swarmlet.control.validation.ports import check_ports
@@ -49,7 +46,7 @@ from swarmlet.control.validation.service_spec import (
 from swarmlet.rules.constraints import constraint_warnings
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
-from swarmlet.rules.project_files import folder_names, has_project_files
+from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.revision import (
     is_held_back,
     is_rotation,
@@ -58,7 +55,7 @@ from swarmlet.rules.revision import (
     revision_digest,
     without_version_ids,
 )
-from swarmlet.rules.secret_variables import has_secret_variables, variable_value
+from swarmlet.rules.secret_variables import variable_value
 from swarmlet.rules.writers import rollback_refusal, single_writer_refusal
 from swarmlet.store.following import add_follow_status, note_replacement, note_rollback
 from swarmlet.store.losses import loss_warnings
@@ -415,27 +412,14 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
 
 def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for settings that the swarm could not carry out, at its level or at all."""
+    require_features(spec, view.feature_level)
     if any(is_ipv6_only(p) and p.publish_mode == pb.PUBLISH_MODE_INGRESS for p in spec.endpoint_spec.ports):
         require_feature("publishing a port on an IPv6 address", IPV6_PORTS_LEVEL, view.feature_level)
-    if spec.task_template.placement.pin_volumes:
-        require_claims(view)
-    if spec.task_template.placement.single_writer:
-        require_feature("--single-writer", VOLUME_SAFEGUARDS_LEVEL, view.feature_level)
-        if refusal := single_writer_refusal(spec):
-            raise FailedPrecondition(refusal)
-    if has_project_files(spec.task_template.container_spec):
-        require_feature("mounting files of a project", PROJECT_FILES_LEVEL, view.feature_level)
+    if spec.task_template.placement.single_writer and (refusal := single_writer_refusal(spec)):
+        raise FailedPrecondition(refusal)
     if folder_names(spec.task_template.container_spec):
         require_feature("a writable folder of a project", PROJECT_FOLDERS_LEVEL, view.feature_level)
-    if spec.follow_image_ns:
-        require_feature("following an image", DEPLOYMENTS_LEVEL, view.feature_level)
-    if has_secret_variables(spec.task_template.container_spec):
-        require_feature("a secret as a variable", SECRET_VARIABLES_LEVEL, view.feature_level)
     backups.check_service(view, spec)
-    if spec.HasField("canary"):
-        require_feature("a canary", DEPLOYMENTS_LEVEL, view.feature_level)
-    if spec.HasField("pre_start"):
-        require_feature("pre_start", DEPLOYMENTS_LEVEL, view.feature_level)
 
 
 def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:

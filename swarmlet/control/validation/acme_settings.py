@@ -10,7 +10,6 @@ from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import DNS_CHALLENGE_LEVEL, require_feature
 from swarmlet.ca.root import split_certificates
 from swarmlet.ca.route_certificates import PEM_BYTES_MAX
 from swarmlet.store.acme_secrets import binding_key, dns_options
@@ -49,7 +48,6 @@ def check_acme_secrets(view: Tables, settings: pb.ACMEConfig) -> None:
     if bool(settings.eab_key_id) != bool(settings.eab_secret):
         raise InvalidArgument("--acme-eab-kid and --acme-eab-secret, the secret with its key, go together")
     if settings.dns_provider:
-        require_feature("--acme-dns", DNS_CHALLENGE_LEVEL, view.feature_level)
         if settings.dns_provider in _NEED_PACKAGES:
             if settings.dns_provider != (view.cluster() or pb.Cluster()).spec.acme.dns_provider:
                 raise InvalidArgument(
@@ -63,7 +61,6 @@ def check_acme_secrets(view: Tables, settings: pb.ACMEConfig) -> None:
             )
         dns_options(view, settings.dns_secret)
     if settings.eab_key_id:
-        require_feature("--acme-eab-kid", DNS_CHALLENGE_LEVEL, view.feature_level)
         if not _KEY_ID.fullmatch(settings.eab_key_id):
             raise InvalidArgument("invalid --acme-eab-kid: want up to 512 ASCII characters without spaces")
         binding_key(view, settings.eab_secret)

@@ -6,7 +6,6 @@ import re
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import BACKUPS_LEVEL, DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.api.jobs import is_job, validate_schedule
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.rules.backups.credentials import check_no_comments
@@ -38,7 +37,6 @@ def check_config(view: Tables, config: pb.BackupConfig) -> None:
                 'first end them with "swarmlet service update --backup-cron off SERVICE"'
             )
         return
-    require_feature("--backup-to", BACKUPS_LEVEL, view.feature_level)
     validate_repository(config.repository, "--backup-to")
     if config.image and not is_image_reference(config.image):
         raise InvalidArgument(f"invalid image {config.image!r} for --backup-image")
@@ -76,10 +74,7 @@ def check_secret_change(view: Tables, name: str, data: bytes | None) -> None:
 def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition if the swarm could not back the service up, or would expose its secret."""
     if spec.HasField("backup"):
-        require_feature("a backup", BACKUPS_LEVEL, view.feature_level)
         repository_of(view)
-    if spec.backup.database:
-        require_feature("a backup of a database", DATABASE_BACKUPS_LEVEL, view.feature_level)
     # A service that an earlier version has accepted can still be changed.
     if _loads_nowhere(spec) and not _loads_nowhere((view.services.by_name(spec.name) or pb.Service()).spec):
         raise FailedPrecondition(

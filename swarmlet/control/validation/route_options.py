@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
 from swarmlet.rules.routes.older_nodes import is_guarded
 from swarmlet.rules.routes.options import REDIRECT, canonical_ranges
 from swarmlet.rules.routes.passwords import read_passwords
@@ -37,8 +36,6 @@ def check_options(view: Tables, spec: pb.ServiceSpec) -> None:
     Raises InvalidArgument or FailedPrecondition. Secrets are left to `check_passwords`.
     """
     routes = spec.endpoint_spec.routes
-    if any(route.HasField("options") for route in routes):
-        require_feature("a route with options", ROUTE_OPTIONS_LEVEL, view.feature_level)
     current = view.services.by_name(spec.name) or pb.Service()
     # A login service that was removed later does not block other changes.
     accepted = [route.options.forward_auth for route in current.spec.endpoint_spec.routes]
@@ -63,12 +60,10 @@ def check_passwords(view: Tables, spec: pb.ServiceSpec) -> None:
         raise InvalidArgument(f"the routes of a swarm can use at most {PASSWORD_SECRETS_MAX} secrets")
 
 
-def check_proxies(view: Tables, config: pb.RouterConfig) -> None:
-    """Validates the router's trusted proxies. Raises InvalidArgument or FailedPrecondition."""
+def check_proxies(config: pb.RouterConfig) -> None:
+    """Validates the router's trusted proxies. Raises InvalidArgument."""
     if config.proxy_protocol and not config.trusted_proxies:
         raise InvalidArgument("--router-proxy-protocol needs a trusted proxy: add one, or turn it off")
-    if config.trusted_proxies:
-        require_feature("a trusted proxy", ROUTE_OPTIONS_LEVEL, view.feature_level)
     for each in canonical_ranges(config.trusted_proxies):
         if each.endswith("/0"):
             raise InvalidArgument(f"{each} cannot be a trusted proxy: every client could claim any address")

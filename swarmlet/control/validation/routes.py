@@ -9,7 +9,12 @@ from copy import deepcopy
 from swarmlet.api import networks, pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.features import DNS_CHALLENGE_LEVEL, ROUTE_TRAFFIC_LEVEL, ROUTES_LEVEL, require_feature
+from swarmlet.api.features import (
+    DNS_CHALLENGE_LEVEL,
+    ROUTE_TRAFFIC_LEVEL,
+    require_feature,
+)
+from swarmlet.api.field_marks import require_features
 from swarmlet.api.jobs import is_job
 from swarmlet.control.validation.route_options import check_options
 from swarmlet.registry.reference import is_image_reference
@@ -59,7 +64,7 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
                 "give this service a route instead, or publish another port"
             )
         return
-    require_feature("a route", ROUTES_LEVEL, view.feature_level)
+    require_features(spec.endpoint_spec, view.feature_level)
     if any(route.host.startswith("*.") for route in spec.endpoint_spec.routes):
         require_feature("a route for a wildcard", DNS_CHALLENGE_LEVEL, view.feature_level)
     if moving:

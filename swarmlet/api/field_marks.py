@@ -1,0 +1,40 @@
+"""Finds the fields of a spec that are marked with one of the options in options.proto."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from swarmlet.api import pb
+from swarmlet.api.features import require_feature
+
+
+@cache
+def marked_fields(message: Descriptor, option: Any) -> dict[str, Any]:
+    """The fields that have the option, or lead to one that has: by name, with the option's value or None."""
+    found = {}
+    for field in message.fields:
+        value = field.GetOptions().Extensions[option]
+        if value or leads_to_marks(field, option):
+            found[field.name] = value or None
+    return found
+
+
+def leads_to_marks(field: FieldDescriptor, option: Any) -> bool:
+    return field.message_type is not None and bool(marked_fields(field.message_type, option))
+
+
+def require_features(spec: Message, level: int, current: Message | None = None) -> None:
+    """Applies `require_feature` to the fields that have a level in the proto, and differ from `current`."""
+    marks = marked_fields(spec.DESCRIPTOR, pb.level)
+    for field, value in spec.ListFields():
+        before = getattr(current, field.name, None)
+        if field.name not in marks or value is False or value == before:
+            continue
+        require_feature(field.GetOptions().Extensions[pb.feature], marks[field.name] or 0, level)
+        if leads_to_marks(field, pb.level):
+            for entry in value if field.is_repeated else [value]:
+                require_features(entry, level, None if field.is_repeated else before)
