@@ -18,10 +18,6 @@ CRON_LENGTH_MAX = 256
 _SKIPPED_SEPARATOR = " UTC: "
 
 
-def is_job(mode: pb.ServiceMode) -> bool:
-    return mode.WhichOneof("mode") in ("replicated_job", "global_job")
-
-
 def job_of(mode: pb.ServiceMode) -> pb.ReplicatedJobMode | pb.GlobalJobMode:
     """A job's mode; empty for other services."""
     return mode.global_job if mode.WhichOneof("mode") == "global_job" else mode.replicated_job

@@ -25,6 +25,19 @@ class TransientError(FailedPrecondition):
     """A node, task or volume cannot be reached at the moment; the same operation may succeed later."""
 
 
+class InputPipe(asyncio.Queue[pb.ExecInput]):
+    """The input of a call to an agent. It holds one message, so the sender goes at the node's pace."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+
+    def __aiter__(self) -> AsyncIterator[pb.ExecInput]:
+        return self
+
+    async def __anext__(self) -> pb.ExecInput:
+        return await self.get()
+
+
 class AgentCaller(Protocol):
     """Calls agents; only the leader can."""
 

@@ -16,7 +16,8 @@ from itertools import cycle
 
 from swarmlet.api import pb
 from swarmlet.api.ids import new_id
-from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.constraints import parse_constraints

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Mapping, Set
+from collections.abc import Callable, Coroutine, Set
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, Self
@@ -13,18 +13,13 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.interface import ControlInterface
-from swarmlet.manager.orchestrator.tasks import takes_tasks
-from swarmlet.monitoring.problems.detection import health_of
-from swarmlet.monitoring.rows import service_row, task_row
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.revision import Revision, is_unseen
-from swarmlet.util.task_set import cancel
+from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS, Convergence, GaveUp, NotConverged
+from swarmlet.rules.convergence.timeout import WAIT_SECONDS_DEFAULT, WaitTimeout
+from swarmlet.util.task_set import cancel, first_of
 
-WAIT_TIMEOUT_SECONDS: Final = 120.0
+WAIT_TIMEOUT_SECONDS: Final = WAIT_SECONDS_DEFAULT
 ENDING_TIMEOUT_SECONDS: Final = 30.0
 """How long the tasks of removed services are waited for."""
-_PAUSED: Final = frozenset({"paused", "rollback_paused"})
-_ROLLED_BACK: Final = frozenset({"rollback_started", "rollback_completed"})
 
 
 class PageProgress:
@@ -59,7 +54,7 @@ class PageProgress:
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
         self._unwatched[key] = partial(
-            until_up, self._control, service.id, must_complete=must_complete, is_changed=is_changed
+            until_up, self._control, service, must_complete=must_complete, is_changed=is_changed
         )
 
     def is_up(self, key: str) -> bool:
@@ -108,76 +103,40 @@ async def until_ended(control: ControlInterface, service_ids: list[str]) -> None
 
 
 async def until_up(
-    control: ControlInterface, service_id: str, *, must_complete: bool, is_changed: bool
+    control: ControlInterface, service: pb.Service, *, must_complete: bool, is_changed: bool
 ) -> None:
-    """Returns once the service's tasks are healthy or, with `must_complete`, have succeeded.
-
-    `is_changed`: it was just updated, so that a rollback means that this has failed.
-    Raises FailedPrecondition with the reason after WAIT_TIMEOUT_SECONDS.
-    """
-    service: pb.Service | None = None
-    tasks: dict[str, pb.Task] = {}
+    """Returns once the services that depend on this one may start. Raises FailedPrecondition if never."""
     nodes = {node.id: node for node in (await control.list_nodes(pb.ListNodesRequest())).nodes}
+    timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=True), asyncio.Event()
+    convergence = Convergence(
+        service, timeout, lambda: nodes, is_changed=is_changed, must_complete=must_complete
+    )
+
+    async def read() -> None:
+        request = pb.WatchRequest(kinds=["service", "task"], service_ids=[service.id])
+        async with aclosing(control.watch(request)) as responses:
+            async for response in responses:
+                if response.snapshot:
+                    convergence.forget()
+                for event in response.events:
+                    convergence.take(event)
+                if response.snapshot and not response.events:
+                    break
+                changed.set()
+        raise NotConverged("it was removed")
+
+    async def evaluate() -> None:
+        while not (
+            convergence.is_known and convergence.lets_dependents_start(convergence.evaluate(time.monotonic()))
+        ):
+            changed.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(changed.wait(), min(REQUEUE_SECONDS, timeout.seconds))
+
     try:
-        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
-            request = pb.WatchRequest(kinds=["service", "task"], service_ids=[service_id])
-            async with aclosing(control.watch(request)) as responses:
-                async for response in responses:
-                    if response.snapshot:
-                        service = None
-                        tasks.clear()
-                    for event in response.events:
-                        found, is_gone = event.object, event.kind == pb.CHANGE_KIND_DELETE
-                        if found.HasField("service"):
-                            service = None if is_gone else found.service
-                        elif is_gone:
-                            tasks.pop(found.task.id, None)
-                        else:
-                            tasks[found.task.id] = found.task
-                    if service is None:
-                        continue
-                    _check_update(service, is_changed=is_changed)
-                    if _is_up(service, tasks, nodes, must_complete=must_complete):
-                        return
-    except TimeoutError:
-        pass
-    rows = [task_row(task) for task in tasks.values()]
-    reason = "" if service is None else health_of(service_row(service), rows, time.time()).reason
-    raise FailedPrecondition(f"is not up after {WAIT_TIMEOUT_SECONDS:.0f} s{reason and f': {reason}'}")
-
-
-def _check_update(service: pb.Service, *, is_changed: bool) -> None:
-    """Raises FailedPrecondition when the service will not be up as it was asked for."""
-    update = service_row(service)["update"]
-    state = update["state"]
-    if state in _PAUSED or (is_changed and state in _ROLLED_BACK):
-        raise FailedPrecondition(update["message"] or f"its update is {state.replace('_', ' ')}")
-
-
-def _is_up(
-    service: pb.Service, tasks: Mapping[str, pb.Task], nodes: Mapping[str, pb.Node], *, must_complete: bool
-) -> bool:
-    if is_unseen(service) or service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
-        return False
-    row = service_row(service)
-    revision = Revision(service, nodes.get)
-
-    def is_current(task: pb.Task) -> bool:
-        # What replaces no task, such as scaling, leaves them with the version before.
-        return (
-            row["update"]["state"] in ("completed", "held")
-            or task.spec_version == service.spec_version
-            or not revision.is_outdated(task)
-        )
-
-    current = [task_row(task) for task in tasks.values() if is_current(task) and not task.one_off]
-    health = health_of(row, current, time.time())
-    if row["replicas"] is None:
-        # Some nodes may not have their task yet.
-        constraints = service.spec.task_template.placement.constraints
-        fit = [node for node in nodes.values() if takes_tasks(node) and node_matches(constraints, node)]
-        health.wanted = max(health.wanted, len(fit))
-    if must_complete and row["iteration"] is None:
-        # No job, but a service that runs once.
-        return len([task for task in current if task["state"] == "complete"]) >= health.wanted
-    return (health.running if row["iteration"] is None else health.completed) >= health.wanted
+        for ended in await first_of(read(), evaluate()):
+            ended.result()
+    except GaveUp as error:
+        raise FailedPrecondition(f"is not up after {timeout}: {'; '.join(error.reasons)}") from None
+    except NotConverged as error:
+        raise FailedPrecondition(f"has failed: {error}") from None

@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.control.agents import AgentCaller, TransientError
+from swarmlet.control.agents import AgentCaller, InputPipe, TransientError
 from swarmlet.control.operations.volume_calls import call_node, complete_call
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
@@ -113,7 +113,7 @@ class _Move:
 
     async def _copy(self) -> None:
         self._state, self._copied_bytes = pb.VOLUME_MOVE_STATE_COPYING, 0
-        inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
+        inputs = InputPipe()
         checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         for ended in await first_of(self._read(inputs, checksum), self._write(inputs, checksum)):
             ended.result()
@@ -140,7 +140,7 @@ class _Move:
                 )
                 await watcher.changed()
 
-    async def _read(self, inputs: asyncio.Queue[pb.ExecInput], checksum: asyncio.Future[str]) -> None:
+    async def _read(self, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
         """Ends only by an error: the move is over when the target says so."""
         async with aclosing(self._call(self._source, pb.VolumeCall(export=True))) as responses:
             async for response in responses:
@@ -157,13 +157,9 @@ class _Move:
             raise FailedPrecondition(f"node {self._claim.spec.hostname} did not finish the copy")
         await asyncio.Future()
 
-    async def _write(self, inputs: asyncio.Queue[pb.ExecInput], checksum: asyncio.Future[str]) -> None:
-        async def queued() -> AsyncIterator[pb.ExecInput]:
-            while True:
-                yield await inputs.get()
-
+    async def _write(self, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
         call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=self._claim.move.labels))
-        async with aclosing(self._call(self._target, call, queued())) as responses:
+        async with aclosing(self._call(self._target, call, inputs)) as responses:
             async for response in responses:
                 if response.checksum:
                     if response.checksum != await checksum:

@@ -90,7 +90,7 @@ def written_volumes(spec: pb.TaskSpec) -> list[str]:
     return sorted({m.source for m in local_mounts(spec) if not m.read_only and not is_folder(m)})
 
 
-def volume_argument(claim: pb.VolumeClaimSpec) -> str:
+def volume_argument(claim: pb.VolumeClaimSpec | VolumeKey) -> str:
     """Returns how the commands of `volume` name a claimed volume, for example "--replica 2 data"."""
     return claim.name if claim.replica == SHARED else f"--replica {claim.replica} {claim.name}"
 

@@ -9,8 +9,9 @@ from hashlib import sha256
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
-from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
 from swarmlet.control.difference import Difference
 from swarmlet.control.revision_changes import HistoryEntry, history_of

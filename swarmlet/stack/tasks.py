@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import is_shutting_down

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from copy import deepcopy
 
 from swarmlet.api import pb, taskstate
-from swarmlet.api.jobs import is_job
+from swarmlet.api.modes import is_job
 from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables, kind_of, slot_key

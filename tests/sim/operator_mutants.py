@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from unittest import mock
 
 from swarmlet.api import pb
-from swarmlet.cli.wait.convergence import Convergence
 from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import secrets_configs, services
 from swarmlet.manager import volume_mover
+from swarmlet.rules.convergence.convergence import Convergence
 from swarmlet.stack import preview
 from swarmlet.store import volumes
 from swarmlet.store.losses import services as service_losses

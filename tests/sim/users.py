@@ -15,7 +15,7 @@ from typing import Any, cast
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
-from swarmlet.api.jobs import is_job
+from swarmlet.api.modes import is_job
 from swarmlet.control.grpc import ConnectionLost
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.hosts import manager_on

@@ -143,11 +143,10 @@ class Move:
             return
 
         def why_not() -> str:
-            stalled = sorted(
-                each for each in not_running(client).items() if record.is_last or each[0] in record.services
-            )
+            stalled = [each for each in not_running(client) if record.is_last or each.name in record.services]
             return "; ".join(
-                f"{name} does not run ({(task and task.status.err) or 'starting'})" for name, task in stalled
+                f"{name} does not run ({(task and task.status.err) or 'starting'})"
+                for name, _, task in stalled
             )
 
         if record.is_last:

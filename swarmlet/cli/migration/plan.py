@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
-from swarmlet.api.jobs import is_job
+from swarmlet.api.modes import is_job
 from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.engine import Json
 from swarmlet.cli.migration.secrets import why_unreadable

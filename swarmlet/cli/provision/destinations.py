@@ -22,7 +22,7 @@ class HostFinder:
         self._command = command
 
     def find(self, names: Sequence[str], is_due: Callable[[pb.Node], bool]) -> dict[str, Host]:
-        """Returns the checked hosts of the nodes that are due, by the nodes' ids.
+        """Returns the checked hosts of the nodes for which `is_due`, by the nodes' ids.
 
         `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError with all failures.
         """
@@ -44,12 +44,12 @@ class HostFinder:
         fail_with(failures + failures_of(add_node, named if names else nodes.values()))
         return hosts
 
-    def host_of(self, node: pb.Node) -> Host:
+    def host_of(self, node: pb.Node, check: Callable[[Host], object] | None = None) -> Host:
         """Returns the checked host at the first of its destinations that works. Raises CliError."""
         failures = []
         for host in hosts_from(self.destinations_of(node)):
             try:
-                _check(host, [node.id])
+                (check or functools.partial(_check, node_ids=[node.id]))(host)
                 return host
             except CliError as error:
                 failures.append(str(error))

@@ -107,28 +107,26 @@ def _node_of(client: Client, host: Host) -> pb.Node | None:
 
 def _host_of(finder: HostFinder, node: pb.Node) -> Host | None:
     """Returns the node's checked host. Raises CliError if there is none, unless the node is Down."""
-    name, failures = node.description.hostname, []
-    for host in hosts_from(finder.destinations_of(node)):
-        try:
-            host.check()
-            with host.step("check the host"):
-                enroll.check_state(host)
-                if not _is_host_of(host, node):
-                    raise Refused(f"it is not the host of {name}")
-            return host
-        except CliError as error:
-            failures.append(str(error))
-    if node.status.state != pb.NODE_STATE_DOWN:
-        advice = f"If {name} is reached another way, give that: {_COMMAND} USER@HOST"
-        raise CliError("\n".join([*failures, advice]))
-    warn(
-        [
-            failures[0].splitlines()[0],
+    name = node.description.hostname
+
+    def check(host: Host) -> None:
+        host.check()
+        with host.step("check the host"):
+            enroll.check_state(host)
+            if not _is_host_of(host, node):
+                raise Refused(f"it is not the host of {name}")
+
+    try:
+        return finder.host_of(node, check)
+    except CliError as error:
+        if node.status.state != pb.NODE_STATE_DOWN:
+            raise
+        warning = (
             f"WARNING: {name} is Down, and nothing is uninstalled from its host. If that comes back, run "
-            f'"swarmlet {_COMMAND} USER@HOST"',
-        ]
-    )
-    return None
+            f'"swarmlet {_COMMAND} USER@HOST"'
+        )
+        warn([str(error).splitlines()[0], warning])
+        return None
 
 
 def _is_host_of(host: Host, node: pb.Node) -> bool:

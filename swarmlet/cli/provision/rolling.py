@@ -19,6 +19,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.waiting import wait_until
+from swarmlet.cli.wait.stalled import not_running
 from swarmlet.rules.routes.router import is_router
 
 _BEGUN_LABEL = "swarmlet.restart"
@@ -60,7 +61,7 @@ class RollingRestart:
         """Waits until the node may restart, and records that its turn has begun. Raises CliError."""
         with progress.step("wait for the other managers"):
             self.wait_until(lambda: self._why_not_restart(node))
-            lacking = lacking_tasks(self.client)
+            lacking = {each.id: each.name for each in not_running(self.client)}
             if _BEGUN_LABEL not in node.spec.labels:
                 if lacking:
                     progress.say(f"not waiting for services that lack tasks already: {_listed(lacking)}")
@@ -87,7 +88,7 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def why_not_running() -> str:
-            lacking = {key: name for key, name in lacking_tasks(self.client).items() if key not in excused}
+            lacking = {each.id: each.name for each in not_running(self.client) if each.id not in excused}
             return f"tasks of {_listed(lacking)} are not running" if lacking else ""
 
         with progress.step("wait until the node is back"):
@@ -177,16 +178,6 @@ def why_not_empty(client: Client, node_id: str) -> str:
     tasks = client.find(pb.Task, pb.Filter(key="node", values=[node_id]))
     count = sum(is_occupying(task) and not is_router(task) for task in tasks)
     return f"{count} of its tasks have not ended" if count else ""
-
-
-def lacking_tasks(client: Client) -> dict[str, str]:
-    """Returns the names, by id, of the services with fewer running tasks than desired. No jobs."""
-    return {
-        service.id: service.spec.name
-        for service in client.find(pb.Service, status=True)
-        if service.spec.mode.WhichOneof("mode") not in ("replicated_job", "global_job")
-        and service.service_status.running_tasks < service.service_status.desired_tasks
-    }
 
 
 def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:

@@ -15,14 +15,18 @@ from dataclasses import dataclass
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job, schedule_of
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.output.screen import Display, display_for
-from swarmlet.cli.output.task_errors import state_of
 from swarmlet.cli.requests import warn
-from swarmlet.cli.wait.convergence import (
+from swarmlet.cli.wait.published_ports import PortWaiter
+from swarmlet.cli.wait.timeout import may_be_left
+from swarmlet.cli.wait.urls import show_urls
+from swarmlet.rules.backups.coverage import inner_volumes
+from swarmlet.rules.convergence.convergence import (
     REQUEUE_SECONDS,
     Convergence,
     ConvergenceStatus,
@@ -32,10 +36,8 @@ from swarmlet.cli.wait.convergence import (
     Slot,
     failure_message,
 )
-from swarmlet.cli.wait.published_ports import PortWaiter
-from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left
-from swarmlet.cli.wait.urls import show_urls
-from swarmlet.rules.backups.coverage import inner_volumes
+from swarmlet.rules.convergence.task_errors import state_of
+from swarmlet.rules.convergence.timeout import WaitTimeout
 
 BARS_MAX = 20
 """Services with more tasks than this get only the overall line."""
@@ -111,7 +113,7 @@ class PendingService:
     convergence: Convergence
     is_changed: bool
     outlook: ConvergenceStatus | None = None
-    error: CliError | None = None
+    error: CliError | NotConverged | None = None
     publication: PortWaiter | None = None
     """None until the tasks have converged."""
     is_over: bool = False
@@ -123,10 +125,7 @@ class PendingService:
     @property
     def is_ready_for_dependents(self) -> bool:
         """Whether services that depend on it may start: its tasks are healthy, or complete if it is a job."""
-        if self.outlook is None or self.convergence.has_failed:
-            # After a rollback, the tasks that are up are the old ones.
-            return False
-        return self.is_over or (self.outlook.all_up and not self.outlook.stopping)
+        return self.outlook is not None and self.convergence.lets_dependents_start(self.outlook)
 
 
 class ServiceWaiter:

@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired
 from swarmlet.cli.client import Client
 
 
-def not_running(client: Client) -> dict[str, pb.Task | None]:
-    """Returns the services that lack tasks, each with the task that best says why."""
+class Stalled(NamedTuple):
+    name: str
+    id: str
+    task: pb.Task | None
+    """The task that best says why."""
+
+
+def not_running(client: Client) -> list[Stalled]:
+    """Returns the services that lack tasks, by name. No jobs."""
     tasks_of = defaultdict(list)
     for task in sorted(client.find(pb.Task), key=lambda task: task.created_at.ToNanoseconds()):
         if not task.one_off:
             tasks_of[task.service_id].append(task)
-    stalled = {}
+    stalled = []
     for service in client.find(pb.Service, status=True):
         tasks, status = tasks_of[service.id], service.service_status
         waiting = [task for task in tasks if is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING]
         is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and not waiting
         if status.running_tasks < status.desired_tasks and not is_job(service.spec.mode) and not is_done:
             failed = [task for task in tasks if task.status.err]
-            stalled[service.spec.name] = next(reversed(failed or waiting), None)
-    return stalled
+            stalled.append(Stalled(service.spec.name, service.id, next(reversed(failed or waiting), None)))
+    return sorted(stalled)

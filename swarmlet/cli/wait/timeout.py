@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import click
 
 from swarmlet.cli.framework.command import Flag
-from swarmlet.cli.values import DURATION, format_duration, parse_positive_duration
+from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.rules.convergence.timeout import WaitTimeout
 
-WAIT_SECONDS_DEFAULT = 120.0
 INTERRUPTED = 130
 WAIT_TIMEOUT_HELP = (
     "Give up once a service has made no progress for this long (default 2m while it has no suitable node or "
@@ -21,17 +20,6 @@ WAIT_TIMEOUT_HELP = (
 )
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-
-
-class WaitTimeout(NamedTuple):
-    """How long a service may make no progress."""
-
-    seconds: float = WAIT_SECONDS_DEFAULT
-    is_for_all: bool = False
-    """Whether the limit also applies to services that are slow but have not failed."""
-
-    def __str__(self) -> str:
-        return re.sub(r"(?<=[hm])0[ms]", "", format_duration(round(self.seconds * 1e9)))
 
 
 def parse_wait_timeout(text: str) -> WaitTimeout:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.control.agents import AgentCaller
+from swarmlet.control.agents import AgentCaller, InputPipe
 from swarmlet.control.operations.restic import Restic
 from swarmlet.control.operations.runs import Runs
 from swarmlet.control.operations.volume_calls import call_node
@@ -140,7 +140,7 @@ class DumpLoader:
 
     async def _run_command(self, snapshot: pb.BackupSnapshot, contents: DumpContents | None) -> list[str]:
         """Pipes the dump into the restore command, and into `contents`. Returns warnings."""
-        inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
+        inputs = InputPipe()
         is_sent = False
 
         async def send() -> None:
@@ -155,12 +155,8 @@ class DumpLoader:
             await inputs.put(pb.ExecInput(stdin_closed=True))
             await asyncio.Future()
 
-        async def queued() -> AsyncIterator[pb.ExecInput]:
-            while True:
-                yield await inputs.get()
-
         command = ["sh", "-c", _THEN_THE_REST, "sh", *in_shell(restore_command(self.service.spec.backup))]
-        ended = await first_of(send(), self._exec(command, queued()))
+        ended = await first_of(send(), self._exec(command, inputs))
         status, _, errors = [each.result() for each in ended][-1]
         what, said = f"the restore command of {self.service.spec.name}", _quoted(errors.end)
         if status not in (0, _UNREAD_STATUS):

@@ -31,7 +31,7 @@ from swarmlet.api.pushed_images import (
     stores_images,
 )
 from swarmlet.api.taskstate import is_desired
-from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, InputPipe
 from swarmlet.control.base import cooperatively
 from swarmlet.control.operations.volume_calls import CHUNK_BYTES_MAX
 from swarmlet.store.store import Store, Transaction
@@ -216,16 +216,12 @@ class ImageTransfers:
         source: str = "",
     ) -> set[str]:
         """Sends one archive to all targets at once, and returns those that have loaded it: at least one."""
-        queues: dict[str, asyncio.Queue[pb.ExecInput]] = {target: asyncio.Queue(1) for target in targets}
+        queues = {target: InputPipe() for target in targets}
 
         async def receive(target: str) -> None:
-            async def inputs() -> AsyncIterator[pb.ExecInput]:
-                while True:
-                    yield await queue.get()
-
             queue = queues[target]
             try:
-                async with aclosing(self._call(target, call, inputs())) as answers:
+                async with aclosing(self._call(target, call, queue)) as answers:
                     async for answer in answers:
                         if answer.mismatch and source:
                             await self._refuse_copy(call.name, source, target, answer.mismatch)

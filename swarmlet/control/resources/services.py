@@ -15,7 +15,8 @@ from swarmlet.api.features import (
 )
 from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from
-from swarmlet.api.jobs import begin_run, is_job, schedule_of
+from swarmlet.api.jobs import begin_run, schedule_of
+from swarmlet.api.modes import is_job
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name

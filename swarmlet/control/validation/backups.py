@@ -6,7 +6,8 @@ import re
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.api.jobs import is_job, validate_schedule
+from swarmlet.api.jobs import validate_schedule
+from swarmlet.api.modes import is_job
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.rules.backups.credentials import check_no_comments
 from swarmlet.rules.backups.databases import DATABASES, dump_command, restore_command

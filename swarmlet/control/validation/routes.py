@@ -15,7 +15,7 @@ from swarmlet.api.features import (
     require_feature,
 )
 from swarmlet.api.field_marks import require_features
-from swarmlet.api.jobs import is_job
+from swarmlet.api.modes import is_job
 from swarmlet.control.validation.route_options import check_options
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.rules.constraints import parse_constraints

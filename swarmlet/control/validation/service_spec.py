@@ -14,7 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.jobs import is_job, schedule_of, validate_schedule
+from swarmlet.api.jobs import schedule_of, validate_schedule
+from swarmlet.api.modes import is_job
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
 from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.routes import canonicalize_routes

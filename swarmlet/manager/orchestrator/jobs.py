@@ -14,7 +14,8 @@ from datetime import datetime
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job, runs_of, schedule_of
+from swarmlet.api.jobs import runs_of, schedule_of
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, is_given_up, sort_slot
 from swarmlet.manager.orchestrator.cron import plan_schedule

@@ -14,7 +14,14 @@ from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.volumes import SHARED, VolumeKey, describe_mark, expected_node_id, is_moving
+from swarmlet.rules.volumes import (
+    SHARED,
+    VolumeKey,
+    describe_mark,
+    expected_node_id,
+    is_moving,
+    volume_argument,
+)
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
@@ -170,7 +177,7 @@ class Bindings:
             raise _Undecided(_superseded(view, key, min(old, key=lambda node: node.id)))
         constraints = task.spec.placement.constraints
         holders = [node for node in holders if node_matches(constraints, node)] or holders
-        choose = f'choose its node with "swarmlet volume claim {_arguments(key)} NODE"'
+        choose = f'choose its node with "swarmlet volume claim {volume_argument(key)} NODE"'
         if holders and released_id:
             raise _Undecided(
                 f"its volume {key.name} was released, and the copy on {_hostnames(holders)} may be older: "
@@ -224,13 +231,9 @@ def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:
     hostname, mark = view.hostname(node.id), marks_of(view, key.name, node)[0]
     return (
         f"its volume {key.name} on {hostname} was {describe_mark(mark)}: choose the current copy with "
-        f'"swarmlet volume claim {_arguments(key)} NODE", or accept the old data with '
-        f'"swarmlet volume claim --force {_arguments(key)} {hostname}"'
+        f'"swarmlet volume claim {volume_argument(key)} NODE", or accept the old data with '
+        f'"swarmlet volume claim --force {volume_argument(key)} {hostname}"'
     )
-
-
-def _arguments(key: VolumeKey) -> str:
-    return key.name if key.replica == SHARED else f"--replica {key.replica} {key.name}"
 
 
 def _hostnames(nodes: list[pb.Node]) -> str:

@@ -6,9 +6,9 @@ import io
 
 from swarmlet.api import pb
 from swarmlet.cli.output.screen import PlainDisplay
-from swarmlet.cli.wait.convergence import Convergence
 from swarmlet.cli.wait.progress import OneService
-from swarmlet.cli.wait.timeout import WaitTimeout
+from swarmlet.rules.convergence.convergence import Convergence
+from swarmlet.rules.convergence.timeout import WaitTimeout
 from tests.unit.cli.fakes import SERVICE_ID, seen
 
 

@@ -17,7 +17,8 @@ from itertools import combinations
 from typing import Any, Self, TypeVar
 
 from swarmlet.api import networks, pb
-from swarmlet.api.jobs import begin_run, is_job
+from swarmlet.api.jobs import begin_run
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running, is_terminal, is_to_run
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.reconcile import Controller, Edit, Key

@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.modes import is_job
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.stack.deploy import carry_out

@@ -14,7 +14,8 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS, UPDATE_MONITOR_NS
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.api.jobs import is_job, job_of
+from swarmlet.api.jobs import job_of
+from swarmlet.api.modes import is_job
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import set_given, warn

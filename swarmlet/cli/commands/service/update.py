@@ -12,7 +12,8 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import is_job, job_of
+from swarmlet.api.jobs import job_of
+from swarmlet.api.modes import is_job
 from swarmlet.api.ports import parse_port
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.commands.service.routes import update_routes

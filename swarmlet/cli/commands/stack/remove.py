@@ -17,9 +17,10 @@ from swarmlet.cli.losses import Warnings, losses_of
 from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.requests import kind_of, stack_filter
 from swarmlet.cli.values import short_id
-from swarmlet.cli.wait.convergence import REQUEUE_SECONDS
 from swarmlet.cli.wait.progress import Changes
-from swarmlet.cli.wait.timeout import INTERRUPTED, WaitTimeout
+from swarmlet.cli.wait.timeout import INTERRUPTED
+from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
+from swarmlet.rules.convergence.timeout import WaitTimeout
 
 
 def remove_stacks(

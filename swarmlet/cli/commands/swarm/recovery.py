@@ -244,13 +244,13 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
     deadline = time.monotonic() + timeout_seconds
     shown: set[str] = set()
     while True:
-        stalled = sorted(not_running(client).items())
+        stalled = not_running(client)
         reasons = [
-            f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, task in stalled
+            f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, _, task in stalled
         ]
         lack_volumes = all(
             task is not None and task.status.err != TASKS_HELD and lost.intersection(volume_names(task))
-            for name, task in stalled
+            for name, _, task in stalled
             if name not in cannot_start
         )
         if lack_volumes or time.monotonic() > deadline:

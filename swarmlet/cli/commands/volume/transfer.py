@@ -19,7 +19,8 @@ from swarmlet.cli.framework.flags import Flags, quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
-from swarmlet.cli.wait.timeout import WaitTimeout, may_be_left, wait_timeout_flag
+from swarmlet.cli.wait.timeout import may_be_left, wait_timeout_flag
+from swarmlet.rules.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.wait.convergence import NotConverged
-from swarmlet.cli.wait.timeout import WaitTimeout, parse_wait_timeout
+from swarmlet.cli.wait.timeout import parse_wait_timeout
+from swarmlet.rules.convergence.convergence import NotConverged
+from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.rules.revision import Revision
 from tests.unit.cli.fakes import NODE_IDS, lines, node, seen, service, task
 from tests.unit.cli.watched import Watched

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.enum_names import word_of
-from swarmlet.cli.values import format_duration
+from swarmlet.util.quantities import format_duration
 
 REASONS_MAX = 5
 NAMES_MAX = 3

@@ -1,4 +1,4 @@
-"""Decides whether a service has converged or never will, for every command that waits.
+"""Decides whether a service has converged or never will, for every command or page that waits.
 
 Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `evaluate`. A service
 has converged when each of its tasks
@@ -21,14 +21,20 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
-from swarmlet.api.jobs import is_job, schedule_of
-from swarmlet.api.modes import is_global
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.ids import short_id
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.output.task_errors import describe_outcome, format_failures, reason_of, state_of, together
-from swarmlet.cli.values import short_id
-from swarmlet.cli.wait.global_nodes import exclusion_reason, why_none
-from swarmlet.cli.wait.timeout import WaitTimeout
+from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
+from swarmlet.rules.convergence.task_errors import (
+    describe_outcome,
+    format_failures,
+    reason_of,
+    state_of,
+    together,
+)
+from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 
 SETTLING_SECONDS = 1.0
@@ -50,7 +56,7 @@ Key = tuple[int, str]
 Nodes = Callable[[], Mapping[str, pb.Node]]
 
 
-class NotConverged(CliError):
+class NotConverged(FailedPrecondition):
     """A service has not reached the requested state. The text names its tasks, with the cause first."""
 
 
@@ -203,7 +209,7 @@ class Convergence:
         return (self._service or self._change).spec.name or self.service_id
 
     def take(self, event: pb.WatchEvent) -> None:
-        """Applies an event; ignores those of other services. Raises CliError when the service was removed."""
+        """Applies an event; ignores those of other services. Raises NotConverged if it was removed."""
         is_gone = event.kind == pb.CHANGE_KIND_DELETE
         match event.object.WhichOneof("object"):
             case "task" if event.object.task.service_id == self.service_id and not event.object.task.one_off:
@@ -255,6 +261,10 @@ class Convergence:
             self._check_given_up(status, now_seconds)
             self._check_progress(status, now_seconds)
         return status
+
+    def lets_dependents_start(self, status: ConvergenceStatus) -> bool:
+        """Whether its tasks are healthy, or complete if it is a job, and not those of a rollback."""
+        return not self.has_failed and (status.is_over or (status.all_up and not status.stopping))
 
     def _is_stopped_at_gate(self, service: pb.Service) -> bool:
         """Whether the update waits for a user: at its canaries, or after a failure before this command."""
