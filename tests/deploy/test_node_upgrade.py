@@ -16,13 +16,36 @@ from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.site import why_not
 from tests.deploy.wheels import build_wheel
-from tests.engine.engine import root_file_system
+from tests.engine.engine import EngineMissing, root_file_system
+from tests.network import restic
+from tests.pebble import machine_address
 from tests.released import sources
+from tests.unit.compose.up.projects import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 
 NODES = ("node1", "node2")
 IMAGE = "swarmlet.invalid/web:1"
+SHOP = {
+    "compose.yaml": """
+        services:
+          web:
+            build: image
+            command: sleep 3600
+            init: true
+            volumes: ["./site:/site"]
+          db:
+            image: swarmlet.invalid/web:1
+            command: sleep 3600
+            init: true
+            volumes: ["data:/data"]
+            x-swarmlet: {backup: {cron: "0 3 * * *"}}
+        volumes: {data: {}}
+        """,
+    "image/Dockerfile": f"FROM {IMAGE}\nCOPY version /\n",
+    "image/version": "built\n",
+    "site/page": "first\n",
+}
 PACKAGES = [path for path in sys.path if Path(path).name == "site-packages"]
 BY_HAND = f"""
     mkdir -p /opt/old; tar -xC /opt/old; cd /opt/old
@@ -48,14 +71,20 @@ def by_hand_with_0_1(client, manager, worker):
     return "root"
 
 
-def by_a_colleague_with_0_2(client, manager, worker):
-    """Returns the user who upgrades, and who cannot log in as the colleague did."""
+def set_up_with(client, release, manager, worker):
+    """Leaves the client with that release, and returns the program of this version."""
     source = client.directory / "source"
-    sources.extract("927326a", source)
+    sources.extract(release, source)
     wheel = build_wheel(client.directory, source)
     current, client.program = client.program, client.install("old", Wheel(wheel.name, wheel.read_bytes()))
     client.swarmlet(f"swarm init {SHARED_KERNEL} --dispatcher-heartbeat 5s root@{manager}")
     client.swarmlet(f"node add {SHARED_KERNEL} root@{worker}")
+    return current
+
+
+def by_a_colleague_with_0_2(client, manager, worker):
+    """Returns the user who upgrades, and who cannot log in as the colleague did."""
+    current = set_up_with(client, "927326a", manager, worker)
     assert client.swarmlet("node ls --format '{{.SwarmletVersion}}'") == "0.2.0\n" * 2
     client.program = current
     for name in NODES:
@@ -120,3 +149,53 @@ def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client, set_up):
     heartbeat = "docker -H unix:///run/swarmlet/docker.sock info -f '{{.Swarm.Cluster.Spec.Dispatcher}}'"
     assert client.sh("node1", heartbeat) == "{5s}"
     assert failures == []
+
+
+def test_a_project_of_0_3_keeps_its_images_uploads_and_backups(client, tmp_path):
+    manager, worker = map(client.machines.address, NODES)
+    try:
+        restic.write_image(tmp_path / "restic.tar")
+        restic.program("garage")
+    except EngineMissing as reason:
+        pytest.skip(str(reason))
+    current = set_up_with(client, "0de3fd11", manager, worker)
+    for name in NODES:
+        client.sh(name, f"docker import - {IMAGE}", root_file_system())
+        client.sh(name, f"docker import - {restic.IMAGE}", (tmp_path / "restic.tar").read_bytes())
+    # Debian's client builds without buildx, on the manager's engine.
+    client.environment["PATH"] = f"{client.directory / 'bin'}:/usr/bin:{client.environment['PATH']}"
+    client.environment["DOCKER_HOST"] = f"ssh://root@{manager}"
+    write(client.directory / "shop", SHOP)
+    up = "compose --project-directory shop up --pull never"
+
+    def inside(service, script):
+        return client.swarmlet(f"service exec shop_{service} sh -c '{script}'").split()
+
+    with restic.Garage(tmp_path / "garage", machine_address(manager)) as garage:
+        (client.directory / "backup.env").write_text(garage.credentials)
+        client.swarmlet("secret create backup backup.env")
+        flags = f"--backup-to {garage.url} --backup-secret backup --backup-image {restic.IMAGE}"
+        client.swarmlet(f"swarm update {flags}")
+        client.swarmlet(up)
+        inside("web", "echo uploaded >/site/upload")
+        inside("db", "echo saved >/data/rows")
+        client.swarmlet("backup now shop_db")
+        inside("db", "echo later >>/data/rows")
+        client.program = current
+
+        client.swarmlet("node upgrade")
+        write(client.directory / "shop", {"site/page": "second\n"})
+        client.swarmlet(f"{up} --no-build")
+
+        version = client.swarmlet("--version").split()[-1]
+        assert client.swarmlet("node ls --format '{{.SwarmletVersion}}'").split() == [version] * 2
+        assert inside("web", "cat /version /site/page /site/upload") == ["built", "second", "uploaded"]
+        assert inside("db", "cat /data/rows") == ["saved", "later"]
+        client.swarmlet("backup verify shop_db")
+        client.swarmlet("volume restore shop_data")
+        assert inside("db", "cat /data/rows") == ["saved"]
+        (image,) = client.swarmlet(
+            "service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Image}}' shop_web"
+        ).split()
+        client.swarmlet(f"service create -q --name everywhere --mode global --init {image} sleep 3600")
+        assert "2/2" in client.swarmlet("service ls --filter name=everywhere")
