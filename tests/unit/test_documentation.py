@@ -10,10 +10,12 @@ from pathlib import Path
 
 import click
 import pytest
+import yaml
 
 from swarmlet.cli.errors import CliError
 from tests.commandline import parsed
 from tests.documentation import PAGES, ROOT, Typed, blocks, command_lines
+from tests.unit.compose.up.projects import translated
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -89,3 +91,22 @@ def test_what_a_command_prints_is_compared_but_for_what_is_different_every_time(
     )
     assert not typed.shows("10.0.1.17 lladdr 02:42:0a:00:01:11 STALE\nid 0123456789abcdef0123 1 of 2\n")
     assert not typed.shows("10.0.1.17 lladdr 02:42:0a:00:01:11 PERMANENT\nid 0123456789abcdef0123 2 of 2\n")
+
+
+@pytest.mark.parametrize(
+    "block", [b for page in PAGES for b in blocks(page) if b.language == "yaml"], ids=str
+)
+def test_every_yaml_block_is_a_compose_file_that_can_be_deployed(block, tmp_path) -> None:
+    """A block without services is a part of such a file: its volumes, or the commands of a backup."""
+    given = yaml.safe_load(block.text)
+    if "services" not in given:
+        declared = given.pop("volumes", {"data": {}})
+        service = {"image": "a", "volumes": [f"{name}:/{name}" for name in declared]}
+        service |= {"x-swarmlet": {"backup": {"cron": "0 3 * * *", **given}}} if given else {}
+        given = {"services": {"a": service}, "volumes": declared}
+    files = dict.fromkeys(("nginx.conf", "site/index.html", "wp-content/index.php", "Dockerfile"), "a")
+    files |= {"db.env": "A=b", "staff.htpasswd": f"ann:$2y$05${'a' * 53}"}
+
+    assert (
+        translated(tmp_path, yaml.safe_dump(given), files).stack.services.keys() == given["services"].keys()
+    )
