@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Everything that must hold before a change is accepted: generated code, style, types,
-# layers, sizes, tests, coverage. Run it from anywhere, as any user; tests that need root
-# or a Docker Engine skip and say so.
+# Checks a change. Run it from anywhere, as any user; tests that need root or a Docker Engine skip and say so.
 #
-#   tools/check.sh --quick       style, types, layers and unit tests
-#   tools/check.sh --all         also every on-demand suite: as root, on a machine that `.ci/run --all` has set up
+#   tools/check.sh               generated code, style, types, layers, unit tests, and one story with real daemons
+#   tools/check.sh --rest        all other default tests
+#   tools/check.sh --all         both, with coverage, and every on-demand suite: as root, after `.ci/run --all`
 #   tools/check.sh ARGUMENT...   pytest with these arguments, and nothing else
 #
 #   PYTHON=...       the interpreter of the environment to use (default: .venv/bin/python)
 #   CHECK_JOBS=...   how many files of tests run side by side (default: processors + 2)
+#   CHECK_COVERAGE=1 fail if the unit tests cover too little of the core packages
+#   CHECK_REPORT=... where --rest keeps its JUnit report
 #   CHECK_SUITES=1   fail if a suite runs no test: for machines that have all that the tests need
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -36,8 +37,8 @@ export COVERAGE_FILE=$scratch/coverage
 
 pytest=("$python" -m pytest -o cache_dir="$scratch/pytest")
 case $* in
-  '') scope=default ;;
-  --quick | --all) scope=${1#--} ;;
+  '') scope=first ;;
+  --rest | --all) scope=${1#--} ;;
   *)
     "${pytest[@]}" "$@"
     exit
@@ -50,27 +51,66 @@ fi
 
 step() { printf '== %s\n' "$*"; }
 
-step "generated code is current"
-"$python" tools/generate_api.py --check
-
-step "ruff"
-"$bin/ruff" check
-"$bin/ruff" format --check
-
-# Each of the others keeps one processor busy, so they run side by side; what they say is shown in order.
+# Each of these keeps one processor busy, so they run side by side; what they say is shown in order.
 names=() running=()
 beside() {
   "${@:2}" >"$scratch/$1.log" 2>&1 &
   names+=("$1") running+=($!)
 }
 
-beside mypy "$bin/mypy"
-beside layers "$bin/lint-imports" "${lint_imports[@]}"
-if [ "$scope" = quick ]; then
-  beside "unit tests" "${pytest[@]}" -q -n "$jobs" --dist loadfile tests/unit
-else
-  # Compiles the tests, which otherwise every one of the workers does.
-  beside collection "${pytest[@]}" --collect-only -q
+finish() {
+  local number failed=0
+  for number in "${!running[@]}"; do
+    step "${names[number]}"
+    if wait "${running[number]}"; then
+      tail -n 1 "$scratch/${names[number]}.log"
+    else
+      cat "$scratch/${names[number]}.log"
+      failed=1
+    fi
+  done
+  names=() running=()
+  return "$failed"
+}
+
+# Tests of real daemons mostly wait; by file, because those of one share what they start. In the
+# order of their names: those that take longest come first, and small ones fill what is left.
+by_file=(--dist loadfile --no-loadscope-reorder)
+story=tests/e2e/test_story.py
+
+first() {
+  step "generated code is current"
+  "$python" tools/generate_api.py --check
+
+  step "ruff"
+  "$bin/ruff" check
+  "$bin/ruff" format --check
+
+  step "no file over 600 lines"
+  long=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' -exec awk 'END { if (NR > 600) print FILENAME ": " NR }' {} \;)
+  if [ -n "$long" ]; then
+    printf 'split these files:\n%s\n' "$long" >&2
+    exit 1
+  fi
+
+  local covered=()
+  [ -z "${CHECK_COVERAGE:-}" ] ||
+    covered=(tests/sim/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,util,store,manager,raft,ca,agent,network})
+  beside mypy "$bin/mypy"
+  beside layers "$bin/lint-imports" "${lint_imports[@]}"
+  beside tests "${pytest[@]}" -q -n "$((jobs > 3 ? jobs - 1 : jobs))" "${by_file[@]}" "$story" tests/unit "${covered[@]}"
+  finish
+
+  [ -n "${CHECK_COVERAGE:-}" ] || return 0
+  # Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
+  for gate in {api,rules,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
+    step "coverage of ${gate%:*}"
+    "$bin/coverage" report --include="swarmlet/${gate%:*}/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |
+      tail -n 1
+  done
+}
+
+rest() {
   # It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
   beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
     ansible-lint -q --offline --profile production
@@ -81,48 +121,27 @@ else
   else
     echo "not installed: vagrant; vagrant/ is not checked" >&2
   fi
-fi
 
-step "no file over 600 lines"
-long=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' -exec awk 'END { if (NR > 600) print FILENAME ": " NR }' {} \;)
-if [ -n "$long" ]; then
-  printf 'split these files:\n%s\n' "$long" >&2
-  exit 1
-fi
+  step "other tests"
+  local status=0
+  "${pytest[@]}" -n "$jobs" "${by_file[@]}" --ignore tests/unit --ignore "$story" \
+    --junitxml="${CHECK_REPORT:-$scratch/report.xml}" --durations=25 || status=$?
+  finish
+  [ "$status" = 0 ] || exit "$status"
 
-failed=0
-for number in "${!running[@]}"; do
-  step "${names[number]}"
-  if wait "${running[number]}"; then
-    tail -n 1 "$scratch/${names[number]}.log"
-  else
-    cat "$scratch/${names[number]}.log"
-    failed=1
+  if [ -n "${CHECK_SUITES:-}" ]; then
+    step "every suite ran"
+    "$python" -m tools.check_suites "${CHECK_REPORT:-$scratch/report.xml}"
   fi
-done
-[ "$failed" = 0 ] || exit 1
-[ "$scope" != quick ] || exit 0
+}
 
-step "tests"
-# Tests of real daemons mostly wait; by file, because those of one share what they start. In the
-# order of their names: those that take longest come first, and small ones fill what is left.
-# Coverage of what it is asked of below alone: the rest runs faster without.
-"${pytest[@]}" -n "$jobs" --dist loadfile --no-loadscope-reorder \
-  --junitxml="$scratch/report.xml" --durations=25 --cov-report= --cov=swarmlet.api --cov=swarmlet.rules --cov=swarmlet.util --cov=swarmlet.store --cov=swarmlet.manager \
-  --cov=swarmlet.raft --cov=swarmlet.ca --cov=swarmlet.agent --cov=swarmlet.network |
-  tee "$scratch/pytest.log"
-
-if [ -n "${CHECK_SUITES:-}" ] || [ "$scope" = all ]; then
-  step "every suite ran"
-  "$python" -m tools.check_suites "$scratch/report.xml"
-fi
-
-# Mostly by unit tests. Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
-for gate in {api,rules,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
-  package=${gate%:*}
-  step "coverage of $package"
-  "$bin/coverage" report --include="swarmlet/$package/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |
-    tail -n 1
-done
-tail -n 1 "$scratch/pytest.log"
-[ "$scope" != all ] || PYTHON=$python tools/on_demand.sh
+case $scope in
+  first) first ;;
+  rest) rest ;;
+  all)
+    CHECK_COVERAGE=1 CHECK_SUITES=1
+    first
+    rest
+    PYTHON=$python tools/on_demand.sh
+    ;;
+esac

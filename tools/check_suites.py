@@ -10,13 +10,14 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
-ONLY_ON_DEMAND = frozenset({"vm"})
+ELSEWHERE = frozenset({"unit", "vm"})
+"""The README's test command runs the first, and the second runs only on demand."""
 
 
 def expected_suites(tests: Path = TESTS) -> set[str]:
-    """Returns the directories below `tests` that have tests, except those that run only on demand."""
+    """Returns the directories below `tests` that have tests, and that `check.sh --rest` runs."""
     files = (path.relative_to(tests) for path in tests.glob("*/**/test_*.py"))
-    return {path.parts[0] for path in files} - ONLY_ON_DEMAND
+    return {path.parts[0] for path in files} - ELSEWHERE
 
 
 def passed_suites(report: Path) -> set[str]:
