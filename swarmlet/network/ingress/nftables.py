@@ -19,6 +19,7 @@ from ipaddress import IPv4Address
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
 from swarmlet.network.ingress.policy_routing import NftablesReturns, self_test
+from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.ruletable import (
     ElementKey,
     Elements,
@@ -202,6 +203,11 @@ class _InnerRules:
         }
 
     def remove(self) -> None:
+        # The kernel unhooks a deleted table's chains one by one, and each works until then. So `refuse` would
+        # get the connections that `arriving` no longer balances, before IPVS does.
+        Nft().run(
+            _in_table("add table ip TABLE ", "add chain ip TABLE refuse", "flush chain ip TABLE refuse")
+        )
         self._table.remove()
 
 
