@@ -159,6 +159,7 @@ def go_back(client, name):
         client.swarmlet(f"node rm --force {name}")
     else:
         client.swarmlet(f"-H ssh://{host(client, name)} swarm leave --force")
+        client.swarmlet(f"context rm --force {client.machines.address(name)}")
     labels = re.findall(r"- (\w+=\w+)", client.sh("host1", f"docker node inspect --pretty {name}"))
     client.sh("host1", f"docker node rm --force {name}")
     client.sh(

@@ -92,6 +92,7 @@ class Move:
 
         It imports a Docker swarm of one host too, as nothing is left of that.
         """
+        enroll.check_first_host(self._host, name)
         record = self._leave(None)
         if record is not None:
             _take_addresses(request, record.network)

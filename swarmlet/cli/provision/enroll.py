@@ -45,19 +45,7 @@ def init_swarm(
 
     Returns a client of the new manager, and the name of its context. Raises CliError.
     """
-    url = host.destination.url
-    name, before = _context_for(host, name)
-    host.check()
-    with host.step("check the host"):
-        if host.membership is not None and url not in before:
-            raise Refused(
-                f'it is part of another swarm. To manage that one, run "swarmlet context create NAME {url}" '
-                'and "swarmlet context use NAME"; '
-                f'to start anew, first "swarmlet -H {url} swarm leave"'
-            )
-        if host.membership is None and before not in ([], [url]):
-            raise Refused(f'the context "{name}" has other hosts: name a new one with --context')
-        check_state(host)
+    url, name = host.destination.url, check_first_host(host, name)
     if host.membership is None:
         host.check_new()
         host.install(kernel_settings=kernel_settings)
@@ -79,6 +67,24 @@ def init_swarm(
             raise Refused(f'it is a worker of a swarm: to start anew, first "swarmlet -H {url} swarm leave"')
         _settle(client, host, client.get(pb.Node, "self").id)
     return client, name
+
+
+def check_first_host(host: Host, name: str) -> str:
+    """Checks that a swarm can begin on the host, and returns the name of its context. Raises StepFailed."""
+    url = host.destination.url
+    name, before = _context_for(host, name)
+    host.check()
+    with host.step("check the host"):
+        if host.membership is not None and url not in before:
+            raise Refused(
+                f'it is part of another swarm. To manage that one, run "swarmlet context create NAME {url}" '
+                'and "swarmlet context use NAME"; '
+                f'to start anew, first "swarmlet -H {url} swarm leave"'
+            )
+        if host.membership is None and before not in ([], [url]):
+            raise Refused(f'the context "{name}" has other hosts: name a new one with --context')
+        check_state(host)
+    return name
 
 
 def check_outside(host: Host) -> None:

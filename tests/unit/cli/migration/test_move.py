@@ -5,6 +5,7 @@ from contextlib import suppress
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.cli import contexts
 from swarmlet.cli.migration import move
 from swarmlet.cli.migration.importer import awaited_hosts
 from swarmlet.cli.provision import enroll
@@ -72,6 +73,7 @@ def single(servers, docker, monkeypatch):
 
     def init_swarm(options, host, *_, **__):
         request = pb.SwarmJoinRequest()
+        contexts.save("first", [host.destination.url])
         return enroll.add_nodes(options, [host], request, role="manager", kernel_settings=True), "prod"
 
     monkeypatch.setattr(enroll, "init_swarm", init_swarm)
@@ -101,6 +103,13 @@ def test_the_only_host_stays_if_a_secret_cannot_be_read(servers, docker, single)
     docker.swarm.secrets[0]["Spec"]["Templating"] = {"Name": "golang"}
 
     assert "could not be imported afterwards" in servers.run(single).output and docker.members == {"host3"}
+
+
+def test_the_first_host_stays_if_its_context_is_taken(servers, docker, single):
+    succeed(servers, "context create taken root@10.0.0.9")
+
+    assert "has other hosts" in servers.run(f"{single} --context taken").output
+    assert docker.members == {"host3"}
 
 
 def test_a_dry_run_changes_nothing(servers, docker):
