@@ -90,11 +90,18 @@ class Folder:
     def adopt(self, source: Path, below: PurePosixPath) -> bool:
         """Moves in what tasks have written at `below` in `source`, on the same file system.
 
+        An empty folder also takes that subfolder's owner and mode, so that tasks can go on writing.
         Returns False if something stays there, because tasks have written to its path here too.
         """
         with self._lock, _opened(self._directory) as root:
             try:
                 with _opened(source, *below.parts) as origin:
+                    found = os.fstat(origin)
+                    # An empty one of the engine's own user is only a mount point.
+                    is_in_use = os.listdir(origin) or found.st_uid != source.parent.stat().st_uid
+                    if below.parts and is_in_use and not os.listdir(root):
+                        os.fchown(root, found.st_uid, found.st_gid)
+                        os.fchmod(root, stat.S_IMODE(found.st_mode))
                     own = {version[_FINGERPRINT] for version in _read_record(root).laid}
                     return _move_entries(origin, root, "", own)
             except (FileNotFoundError, NotADirectoryError):

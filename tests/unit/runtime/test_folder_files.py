@@ -43,6 +43,20 @@ FIRST = {"theme": "1", "same": "s", "old/a": "a", "uploads/logo": "l", "x": "fil
 SECOND = {"theme": "2", "same": "s", "new/b": "b", "x/in": "folder", "y": "file"}
 
 
+@pytest.mark.parametrize("uploads", [{"uploads/1": "1"}, {"uploads/": ""}])
+@pytest.mark.root
+def test_a_subfolder_that_becomes_a_volume_keeps_its_owner_and_mode(volume, tmp_path, uploads):
+    write(volume.data, uploads)
+    os.chown(volume.data / "uploads", 33, 34)
+    (volume.data / "uploads").chmod(0o770)
+    inner = Volume(tmp_path / "inner")
+
+    inner.folder.adopt(volume.data, PurePosixPath("uploads"))
+
+    found = inner.data.stat()
+    assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (33, 34, 0o770)
+
+
 def test_an_update_and_its_rollback_change_only_the_project_s_files(volume):
     volume.lay(FIRST)
     assert not volume.report().is_written
