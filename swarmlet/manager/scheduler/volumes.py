@@ -135,7 +135,10 @@ class Bindings:
             hostname = self._view.hostname(node_id)
         if not node_id or node_id == binding.node_id:
             return
-        if binding.node_id:
+        # A volume on a node that is not in the swarm cannot be moved, so the task says that first.
+        if binding.node_id and self._view.nodes.get(binding.node_id) is None:
+            return
+        if binding.node_id and self._view.nodes.get(node_id) is not None:
             raise _Undecided(
                 f"{binding.waiting}, but its volume {key.name} is on {hostname}: "
                 'bring them together with "swarmlet volume move"'

@@ -290,6 +290,19 @@ def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
     assert places(cluster) == ["a"]
 
 
+@pytest.mark.parametrize(("restored", "lost"), [("data", "files"), ("files", "data")])
+def test_task_names_the_volume_that_is_still_on_a_removed_node(cluster, restored, lost):
+    has(cluster, "a", "data", "files")
+    start(cluster, a_user("db", "data", "files"))
+    cluster.remove_node(node(cluster, "a"))
+    (claim,) = cluster.view.volume_claims.find("name", restored)
+    there = pb.VolumeClaimSpec(node_id=node(cluster, "b").id, hostname="b")
+    change(cluster, claim, lambda changed: changed.spec.MergeFrom(there))
+    cluster.run(60)
+
+    assert why(cluster).startswith(f"waits for a, which has its volume {lost} (the node was removed")
+
+
 @pytest.mark.parametrize("replica", [1, 2])
 def test_task_of_a_replaced_host_names_the_command_that_releases_its_replica(cluster, replica):
     start(cluster, a_user(replicas=3, max_replicas=1))
