@@ -389,7 +389,12 @@ class Convergence:
         course = self._courses.setdefault(key, _SlotHistory())
         task = _counting(tasks)
         slot = Slot(self._name_of(task), task, hostname=self._hostname_of(task), is_done=_is_done(task))
-        failed = [t for t in tasks if _has_failed(t) and t.id not in course.forgiven]
+        # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
+        stopped = [
+            _age(t) for t in tasks if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
+        ]
+        recent = (t for t in tasks if not stopped or _age(t) > max(stopped))
+        failed = [t for t in recent if _has_failed(t) and t.id not in course.forgiven]
         if is_running(task):
             # A finished rollout has already watched the tasks that it leaves.
             is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed

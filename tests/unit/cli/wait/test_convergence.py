@@ -226,6 +226,18 @@ def test_a_command_that_fails_after_a_moment_has_not_converged() -> None:
     )
 
 
+def test_a_failure_before_a_task_that_ran_until_it_was_stopped_is_not_shown() -> None:
+    ended = {"desired": pb.TASK_STATE_SHUTDOWN}
+    failed = task(1, pb.TASK_STATE_REJECTED, identifier="a", err="No such image", age_seconds=600, **ended)
+    stopped = task(1, pb.TASK_STATE_SHUTDOWN, identifier="b", age_seconds=500, **ended)
+    stopped.running_since.CopyFrom(stopped.created_at)
+    watched = Watched()
+
+    watched.see(service(replicas=1), failed, stopped, task(1, pb.TASK_STATE_PREPARING, identifier="c"))
+
+    assert "preparing" in watched.text and "No such image" not in watched.text
+
+
 def test_what_fails_again_and_again_ends_the_wait_with_its_reason() -> None:
     watched = Watched(timeout=WaitTimeout(60))
     reason = "No such image: " + 30 * "very/" + "long:1"
