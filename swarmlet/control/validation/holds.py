@@ -23,7 +23,7 @@ WAITS_FOR = "node.labels.swarmlet.waits-for=="
 
 def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition with the edits that the file needs."""
-    if edits := [*_docker_ids(current, requested), *_dropped(current, requested)]:
+    if edits := dict.fromkeys([*_docker_ids(current, requested), *_dropped(current, requested)]):
         raise FailedPrecondition(
             f"the file would undo what the import from Docker did for {current.name}: {'; '.join(edits)}"
         )
