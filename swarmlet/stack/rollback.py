@@ -40,9 +40,13 @@ def rollback_target(
             f'"swarmlet service rollback --to N {name}" goes back to one'
             + (". The backup settings stay" if spec.backup != earlier.backup else "")
         ]
-    return spec, [
-        f"service {name} keeps its present backup settings"
-    ] if spec.backup != earlier.backup else []
+    notes = [f"service {name} keeps its present backup settings"] if spec.backup != earlier.backup else []
+    if number is None and service.update_status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
+        notes.append(
+            f'the last change of {name} was a rollback, which this one undoes. "swarmlet service history '
+            f'{name}" lists earlier versions'
+        )
+    return spec, notes
 
 
 async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool) -> tuple[Plan, State]:

@@ -134,3 +134,14 @@ def test_a_rollback_that_only_undoes_a_scaling_names_the_way_to_the_earlier_vers
     _, (notice,) = rollback_target(web, [], None)
 
     assert "only undoes the scaling, from 4 to 2" in notice and "rollback --to N web" in notice
+
+
+def test_a_rollback_that_undoes_a_rollback_says_so():
+    web = a_service("web")
+    web.previous_spec.CopyFrom(web.spec)
+    web.previous_spec.task_template.container_spec.image = "broken"
+    web.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+    _, (notice,) = rollback_target(web, [], None)
+
+    assert "was a rollback, which this one undoes" in notice
