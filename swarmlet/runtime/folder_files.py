@@ -96,12 +96,8 @@ class Folder:
         with self._lock, _opened(self._directory) as root:
             try:
                 with _opened(source, *below.parts) as origin:
-                    found = os.fstat(origin)
-                    # An empty one of the engine's own user is only a mount point.
-                    is_in_use = os.listdir(origin) or found.st_uid != source.parent.stat().st_uid
-                    if below.parts and is_in_use and not os.listdir(root):
-                        os.fchown(root, found.st_uid, found.st_gid)
-                        os.fchmod(root, stat.S_IMODE(found.st_mode))
+                    if below.parts:
+                        _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
                     own = {version[_FINGERPRINT] for version in _read_record(root).laid}
                     return _move_entries(origin, root, "", own)
             except (FileNotFoundError, NotADirectoryError):
@@ -247,6 +243,14 @@ class _Overlay:
         owner = (found.st_uid, found.st_gid)
         if owner != self.owner and (is_new or owner == (self._before.uid, self._before.gid)):
             os.chown(name, *self.owner, dir_fd=parent, follow_symlinks=False)
+
+
+def _take_owner(origin: int, target: int, *, engine_uid: int) -> None:
+    """Gives an empty `target` the owner and mode of `origin`, unless that is only a mount point."""
+    found = os.fstat(origin)
+    if (os.listdir(origin) or found.st_uid != engine_uid) and not os.listdir(target):
+        os.fchown(target, found.st_uid, found.st_gid)
+        os.fchmod(target, stat.S_IMODE(found.st_mode))
 
 
 def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> bool:
