@@ -11,7 +11,8 @@ from tests.longrun.acts import AGEING, MANAGER
 
 # Counts get less than a leak of one object in each round would add.
 GROWTH_MAX = {
-    "memory, MiB": 3,
+    # A manager's swings by more than 10 from round to round, as it keeps the memory that it has freed.
+    "memory, MiB": 8,
     "open files": 4,
     # Pools start another thread only when all of theirs are busy.
     "threads": 4,
