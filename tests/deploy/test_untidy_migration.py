@@ -248,7 +248,7 @@ def test_the_old_file_is_refused_until_it_has_the_edits(client, services):
     (client.directory / "s.yml").write_text(stack_file(services))
     tasks = set(client.swarmlet("stack ps -q --filter desired-state=running s").split())
     # Its mount was added by hand, without the stack's label.
-    tasks -= set(client.swarmlet("service ps -q s_unnamed").split())
+    tasks -= set(client.swarmlet("stack ps -q --filter name=s_unnamed s").split())
 
     output = client.swarmlet("stack deploy --dry-run --resolve-image never -c s.yml s", status=1)
 

@@ -235,7 +235,7 @@ def test_a_failure_before_a_task_that_ran_until_it_was_stopped_is_not_shown() ->
 
     watched.see(service(replicas=1), failed, stopped, task(1, pb.TASK_STATE_PREPARING, identifier="c"))
 
-    assert "preparing" in watched.text and "No such image" not in watched.text
+    assert "0 out of 1" in watched.text and "No such image" not in watched.text
 
 
 def test_what_fails_again_and_again_ends_the_wait_with_its_reason() -> None:
