@@ -20,13 +20,24 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS, UPDATE_MONITOR_NS
+from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.ids import short_id
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
+from swarmlet.rules.convergence.slot_tasks import (
+    Key,
+    age_of,
+    counting_task,
+    grace_of,
+    has_failed,
+    has_timed_out,
+    is_done,
+    is_given_up,
+    key_of,
+)
 from swarmlet.rules.convergence.task_errors import (
     describe_outcome,
     format_failures,
@@ -49,10 +60,7 @@ _ROLLED_BACK = (
     pb.UPDATE_STATE_ROLLBACK_COMPLETED,
     pb.UPDATE_STATE_ROLLBACK_PAUSED,
 )
-_OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
 
-Key = tuple[int, str]
-"""A slot's number, or a node's id."""
 Nodes = Callable[[], Mapping[str, pb.Node]]
 
 
@@ -375,10 +383,10 @@ class Convergence:
             return task.spec_version == service.spec_version or not revision.is_outdated(task)
 
         by_key: dict[Key, list[pb.Task]] = {}
-        for task in sorted(self._tasks.values(), key=_age):
+        for task in sorted(self._tasks.values(), key=age_of):
             if task.desired_state == pb.TASK_STATE_REMOVE:
                 continue
-            key = _key(task)
+            key = key_of(task)
             if of_all_revisions or is_up_to_date(task):
                 by_key.setdefault(key, []).append(task)
             elif key in by_key:
@@ -387,14 +395,16 @@ class Convergence:
 
     def _slot(self, service: pb.Service, key: Key, tasks: Sequence[pb.Task], now: float) -> Slot:
         course = self._courses.setdefault(key, _SlotHistory())
-        task = _counting(tasks)
-        slot = Slot(self._name_of(task), task, hostname=self._hostname_of(task), is_done=_is_done(task))
+        task = counting_task(tasks)
+        slot = Slot(self._name_of(task), task, hostname=self._hostname_of(task), is_done=is_done(task))
         # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
         stopped = [
-            _age(t) for t in tasks if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
+            age_of(t)
+            for t in tasks
+            if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
         ]
-        recent = (t for t in tasks if not stopped or _age(t) > max(stopped))
-        failed = [t for t in recent if _has_failed(t) and t.id not in course.forgiven]
+        recent = (t for t in tasks if not stopped or age_of(t) > max(stopped))
+        failed = [t for t in recent if has_failed(t) and t.id not in course.forgiven]
         if is_running(task):
             # A finished rollout has already watched the tasks that it leaves.
             is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
@@ -403,11 +413,11 @@ class Convergence:
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
         is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
-        slot.is_given_up = _is_given_up(task) and not any(map(is_desired, tasks))
+        slot.is_given_up = is_given_up(task) and not any(map(is_desired, tasks))
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
-            slot.trouble = _describe_problem(slot, max(failed, key=_age, default=None))
+            slot.trouble = _describe_problem(slot, max(failed, key=age_of, default=None))
         is_to_end = self._must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
         slot.is_settled = slot.is_up and is_steady
@@ -415,7 +425,7 @@ class Convergence:
             course.troubled_since = None
         elif course.troubled_since is None:
             course.troubled_since = now
-        if slot.trouble and service.update_status.state not in ROLLING and any(map(_has_timed_out, failed)):
+        if slot.trouble and service.update_status.state not in ROLLING and any(map(has_timed_out, failed)):
             # Its node has already waited for the port.
             course.troubled_since = course.best_since
         has_ended = is_terminal(task.status.state) and not slot.is_done
@@ -476,8 +486,8 @@ class Convergence:
         tasks, version = self._tasks.values(), status.service.spec_version.index
         earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
         # An update that completes has taken no slot's node away. Without one, only an outage is an excuse.
-        excused = {_key(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
-        if not left.keys() <= excused - {_key(task) for task in tasks if is_running(task)}:
+        excused = {key_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
+        if not left.keys() <= excused - {key_of(task) for task in tasks if is_running(task)}:
             return ""
         return format_failures(together((slot.name, slot.trouble) for slot in left.values()))
 
@@ -510,7 +520,7 @@ class Convergence:
     def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
         """Records what is wrong. Raises NotConverged after too long without progress."""
         if late := [
-            t for t in status.stopping if now - self._progress_at >= _grace_of(t) + self._timeout.seconds
+            t for t in status.stopping if now - self._progress_at >= grace_of(t) + self._timeout.seconds
         ]:
             names = [self._name_of(task) for task in late]
             raise GaveUp(self.name, {"it has not stopped": names}, self._timeout, is_new=True)
@@ -531,7 +541,7 @@ class Convergence:
         """Whether the cluster has not created all tasks, for no known reason."""
         if is_job(status.service.spec.mode) and status.slots:
             return False
-        serving = {_key(task) for task in self._tasks.values() if is_running(task)}
+        serving = {key_of(task) for task in self._tasks.values() if is_running(task)}
         return len(serving | status.slots.keys()) < status.total
 
 
@@ -539,49 +549,6 @@ def _ending(status: pb.UpdateStatus) -> str:
     """Ends the sentence with the cause, and adds the output of a pre_start step that has failed."""
     lines = "".join(f"  | {line}\n" for line in status.output.splitlines())
     return f". Its output ends with:\n{lines}" if lines else ". "
-
-
-def _key(task: pb.Task) -> Key:
-    return (task.slot, "" if task.slot else task.node_id)
-
-
-def _age(task: pb.Task) -> tuple[int, int, int, str]:
-    """Sorts from the oldest to the newest."""
-    return (task.spec_version.index, task.created_at.seconds, task.created_at.nanos, task.id)
-
-
-def _counting(tasks: Sequence[pb.Task]) -> pb.Task:
-    """The completed task of a job, else the wanted task that has come farthest, else the last one."""
-    completed = [task for task in tasks if has_completed(task)]
-    desired = [task for task in tasks if is_desired(task)]
-    if completed or desired:
-        return max(completed or desired, key=lambda task: (task.status.state, _age(task)))
-    return max(tasks, key=_age)
-
-
-def _is_done(task: pb.Task) -> bool:
-    """Whether the task has ended with success, and nothing is to follow it."""
-    if task.status.state != pb.TASK_STATE_COMPLETE:
-        return False
-    return task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
-
-
-def _has_failed(task: pb.Task) -> bool:
-    return task.status.state in _OWN_ENDS and not _is_done(task)
-
-
-def _has_timed_out(task: pb.Task) -> bool:
-    return bool(task.status.closed_ports.ports)
-
-
-def _is_given_up(task: pb.Task) -> bool:
-    return _has_failed(task) and task.desired_state > pb.TASK_STATE_COMPLETE
-
-
-def _grace_of(task: pb.Task) -> float:
-    container = task.spec.container_spec
-    has_own = container.HasField("stop_grace_period_ns")
-    return (container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS) / 1e9
 
 
 def monitor_of(service: pb.Service) -> float:

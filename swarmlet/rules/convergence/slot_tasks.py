@@ -1,0 +1,57 @@
+"""The tasks of a slot: which of them counts, and how each has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
+from swarmlet.api.taskstate import has_completed, is_desired
+
+_OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+
+Key = tuple[int, str]
+"""A slot's number, or a node's id."""
+
+
+def key_of(task: pb.Task) -> Key:
+    return (task.slot, "" if task.slot else task.node_id)
+
+
+def age_of(task: pb.Task) -> tuple[int, int, int, str]:
+    """Sorts from the oldest to the newest."""
+    return (task.spec_version.index, task.created_at.seconds, task.created_at.nanos, task.id)
+
+
+def counting_task(tasks: Sequence[pb.Task]) -> pb.Task:
+    """The completed task of a job, else the wanted task that has come farthest, else the last one."""
+    completed = [task for task in tasks if has_completed(task)]
+    desired = [task for task in tasks if is_desired(task)]
+    if completed or desired:
+        return max(completed or desired, key=lambda task: (task.status.state, age_of(task)))
+    return max(tasks, key=age_of)
+
+
+def is_done(task: pb.Task) -> bool:
+    """Whether the task has ended with success, and nothing is to follow it."""
+    if task.status.state != pb.TASK_STATE_COMPLETE:
+        return False
+    return task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
+
+
+def has_failed(task: pb.Task) -> bool:
+    return task.status.state in _OWN_ENDS and not is_done(task)
+
+
+def has_timed_out(task: pb.Task) -> bool:
+    return bool(task.status.closed_ports.ports)
+
+
+def is_given_up(task: pb.Task) -> bool:
+    return has_failed(task) and task.desired_state > pb.TASK_STATE_COMPLETE
+
+
+def grace_of(task: pb.Task) -> float:
+    container = task.spec.container_spec
+    has_own = container.HasField("stop_grace_period_ns")
+    return (container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS) / 1e9
