@@ -32,7 +32,3 @@ def to_base36(number: int, length: int) -> str:
         digits.append(_ALPHABET[digit])
     assert not number
     return "".join(reversed(digits))
-
-
-def short_id(identifier: str) -> str:
-    return identifier.partition(":")[2][:12] if ":" in identifier else identifier[:12]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 
-from swarmlet.api.ids import short_id as short_id
 from swarmlet.util.fields import parse_fields as parse_fields
 from swarmlet.util.quantities import format_duration as format_duration
 from swarmlet.util.quantities import format_size as format_size
@@ -134,6 +133,10 @@ def human_duration(seconds: float) -> str:
 def ellipsis(text: str, width: int) -> str:
     """`text`, cut to `width` characters with an ellipsis as the last."""
     return text if len(text) <= width else text[: width - 1] + "…"
+
+
+def short_id(identifier: str) -> str:
+    return identifier.partition(":")[2][:12] if ":" in identifier else identifier[:12]
 
 
 def familiar_image(image: str) -> str:

@@ -38,7 +38,7 @@ def keep_unknown(requested: Message, current: Message, version: Version) -> None
         elif not leads_to_marks(field, pb.docker_api):
             continue
         elif field.is_repeated:
-            key = _KEYS[field.message_type.name]
+            key = _KEYS[value[0].DESCRIPTOR.name]
             before = {key(entry): entry for entry in value}
             for entry in (each for each in getattr(requested, field.name) if key(each) in before):
                 keep_unknown(entry, before[key(entry)], version)

@@ -31,11 +31,11 @@ from swarmlet.rules.convergence.convergence import (
     Convergence,
     ConvergenceStatus,
     GaveUp,
-    Key,
     NotConverged,
     Slot,
     failure_message,
 )
+from swarmlet.rules.convergence.slot_tasks import Key
 from swarmlet.rules.convergence.task_errors import state_of
 from swarmlet.rules.convergence.timeout import WaitTimeout
 

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.ids import short_id
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
@@ -458,7 +457,7 @@ class Convergence:
         if task.slot:
             return ""
         node = self._nodes().get(task.node_id, pb.Node())
-        return node.description.hostname or short_id(task.node_id)
+        return node.description.hostname or task.node_id[:12]
 
     def _is_over(self, status: ConvergenceStatus, now: float) -> bool:
         service = status.service

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.errors import CliError
+from swarmlet.rules.convergence.convergence import NotConverged
 from tests.builders import NOW
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, lines, node, service, task
 from tests.unit.cli.watched import Watched
@@ -176,7 +176,7 @@ def test_a_job_that_gave_up_is_told_once_nothing_is_at_work() -> None:
     assert not watched.see(after=3)
     assert not watched.see(a_task(2, pb.TASK_STATE_COMPLETE), after=1)
 
-    with pytest.raises(CliError, match=r"failed and is not restarted: task: non-zero exit \(3\)"):
+    with pytest.raises(NotConverged, match=r"failed and is not restarted: task: non-zero exit \(3\)"):
         watched.see(after=1)
 
 
