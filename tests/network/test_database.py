@@ -18,7 +18,7 @@ from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 NODES = ("manager1", "manager2", "manager3")
 STACK = f"""
@@ -162,7 +162,6 @@ def test_database_gets_no_second_server(shop):
     shop.assert_serves_all_rows_on(home)
 
 
-@pytest.mark.slow
 def test_single_writer_waits_for_a_replica_that_only_the_engine_knows(shop):
     lab, home = shop.lab, shop.home()
     docker = ("exec", home, "--", "docker")
@@ -181,7 +180,6 @@ def test_single_writer_waits_for_a_replica_that_only_the_engine_knows(shop):
     shop.assert_serves_all_rows_on(home)
 
 
-@pytest.mark.slow
 def test_second_writer_without_the_flag_is_a_question_on_a_terminal_and_a_warning_elsewhere(shop):
     lab = shop.lab
     program = ("postgres-test:1", "/bin/busybox", "sh", "-c", "[ -e /d/x ] && exit; >/d/x; busybox sleep 600")
@@ -232,7 +230,6 @@ def test_volume_is_imported_and_exported_through_any_manager(shop, tmp_path):
     assert set(volumes) <= {"files", "photos", "shop_data"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["source", "target", "leader", "nobody, but it is cancelled"])
 def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
     lab = shop.lab
@@ -261,7 +258,6 @@ def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
     lab.until(lambda: not lab.lab(*volumes).strip(), "no half copy")
 
 
-@pytest.mark.slow
 def test_released_volume_does_not_start_the_database_on_an_old_copy(shop):
     lab, old, new = shop.lab, shop.home(), shop.free_node()
     lab.swarmlet("volume", "move", "shop_data", new, timeout=300)
@@ -279,7 +275,6 @@ def test_released_volume_does_not_start_the_database_on_an_old_copy(shop):
     shop.assert_serves_all_rows_on(new)
 
 
-@pytest.mark.slow
 def test_restored_swarm_does_not_start_the_database_on_the_copy_that_a_move_left(shop, tmp_path):
     lab, old, new, backup = shop.lab, shop.home(), shop.free_node(), str(tmp_path / "swarm.backup")
     lab.swarmlet("system", "backup", "--insecure", backup)

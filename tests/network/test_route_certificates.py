@@ -15,7 +15,7 @@ from tests.knot import needs_knot, running_knot
 from tests.network.test_routes import WAIT_SECONDS, running_site
 from tests.pebble import Response, machine_address, needs_pebble, running_pebble
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600), needs_pebble]
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600), needs_pebble]
 
 SHOP, BLOG = "shop.example.com", "blog.example.com"
 
@@ -135,7 +135,6 @@ def test_next_leader_completes_the_order_of_one_that_has_died(site, pebble):
         assert "PRIVATE KEY" not in site.lab.layout.node(node).log.read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1200)  # Each of three DNS challenges waits 90 s.
 @needs_knot
 def test_wildcard_that_no_authority_can_reach_outlives_a_leader_and_is_renewed(tmp_path):
