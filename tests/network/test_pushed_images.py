@@ -16,6 +16,7 @@ import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -136,6 +137,15 @@ class Site:
 
     def build(self, name, dockerfile, *flags):
         self.run("docker", "build", "-q", "-t", name, *flags, "-f", "-", ".", stdin=dockerfile.encode())
+        self.keep(name)
+
+    def keep(self, name):
+        """Gives the laptop's image a second tag, so that it outlives the next build of its name.
+
+        Else containerd collects its layers during that build, which can fail with "parent snapshot does
+        not exist": moby/buildkit#6521.
+        """
+        self.run("docker", "tag", name, f"kept:{uuid4().hex}")
 
     def push(self, name):
         """Returns its name in the swarm, and the bytes that were sent."""
@@ -394,6 +404,7 @@ def test_a_build_that_fails_changes_nothing(site):
 
 async def test_a_changed_line_sends_under_100_kb_and_fails_no_request(site):
     (site.project / "index.cgi").write_text(PROJECT["index.cgi"].replace("version=1", "version=2"))
+    site.keep("shop")
 
     async with LoadGenerator(site.routes(SERVERS), rate=15, timeout=20) as load:
         output = await asyncio.to_thread(site.run, "swarmlet", "compose", "up")
