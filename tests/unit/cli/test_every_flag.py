@@ -1,4 +1,4 @@
-"""What docs/reference/parity.md calls "as in Docker" or refused, asked of the real Control."""
+"""What docs/reference/parity.md lists as working or refused, asked of the real Control."""
 
 from __future__ import annotations
 
