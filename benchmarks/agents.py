@@ -8,15 +8,19 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import random
 import sys
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from time import monotonic
 
 import structlog
 
 from swarmlet.agent.agent import Agent
-from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity, new_key_and_csr
@@ -52,6 +56,32 @@ class Credentials:
     private_key_pem: str
 
 
+class TimedLink(ManagerClient):
+    """Notes the longest time between two messages that the agent sends."""
+
+    silence_seconds = 0.0
+    sent_at = math.inf
+
+    @asynccontextmanager
+    async def session(self) -> AsyncGenerator[LinkSession, None]:
+        async with super().session() as session:
+            yield _TimedSession(session, self)
+
+
+class _TimedSession:
+    def __init__(self, session: LinkSession, link: TimedLink) -> None:
+        self._session, self._link = session, link
+        self.transport = session.transport
+
+    async def send(self, message: pb.AgentMessage) -> None:
+        self._link.silence_seconds = max(self._link.silence_seconds, monotonic() - self._link.sent_at)
+        self._link.sent_at = monotonic()
+        await self._session.send(message)
+
+    def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]:
+        return aiter(self._session)
+
+
 class Nodes:
     """Makes agents that speak to the leader as nodes do."""
 
@@ -62,14 +92,14 @@ class Nodes:
         # One key for all: making them would take longer than the rest.
         self._key, self._csr = new_key_and_csr()
 
-    def link(self, node_id: str) -> ManagerLink:
+    def link(self, node_id: str) -> TimedLink:
         certificate = self._root.sign(
             self._csr, node_id=node_id, role=pb.NODE_ROLE_WORKER, cluster_id=CLUSTER, now=now()
         )
         identity = Identity.from_pem(
             certificate_pem=certificate, key_pem=self._key, root_pem=self._root.certificate_pem
         )
-        return ManagerClient(
+        return TimedLink(
             self._addresses,
             channel=lambda address: channel(address, identity, target=MANAGER_NAME),
             dial=Dialer(lambda: identity, AGENT_PROTOCOL) if self._dials else None,
@@ -101,12 +131,17 @@ def an_agent(node_id: str, link: ManagerLink, runtime: str) -> Agent:
 
 async def _main(names: list[str], runtime: str, credentials: Credentials) -> None:
     nodes = Nodes(credentials)
-    agents = []
+    agents, links = [], {}
     for name in names:
-        agents.append(asyncio.create_task(an_agent(name, nodes.link(name), runtime).run()))
+        links[name] = nodes.link(name)
+        agents.append(asyncio.create_task(an_agent(name, links[name], runtime).run()))
         await asyncio.sleep(START_SECONDS / len(names))
-    # The leader's process ends this one.
-    await asyncio.wait(agents)
+    # Each line asks for the silences since the previous one. The leader's process ends this one.
+    while await asyncio.to_thread(sys.stdin.readline):
+        for name, link in links.items():
+            print(name, max(link.silence_seconds, monotonic() - link.sent_at))
+            link.silence_seconds = 0.0
+        print(flush=True)
 
 
 if __name__ == "__main__":

@@ -77,8 +77,8 @@ class Leader(Member):
         self._directory = directory
         self._addresses = [self.address]
         self.clock = Clock()
-        self.downs = 0
-        """How often a node was called down."""
+        self.downs: list[str] = []
+        """The id of a node for each time that it was called down."""
 
     @asynccontextmanager
     async def leading(self, nodes: int, managers: int = 1) -> AsyncGenerator[Control, None]:
@@ -134,7 +134,7 @@ class Leader(Member):
     async def _count_downs(self) -> None:
         with self.store.watching(_went_down) as watcher:
             while True:
-                self.downs += len(await watcher.next())
+                self.downs += [change.current.id for change in await watcher.next()]
 
     async def spread(self) -> None:
         """Waits until no more agents are sent to another manager."""

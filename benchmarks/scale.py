@@ -46,6 +46,8 @@ RSS_BYTES_MAX = 1 << 30
 IDLE_SHARE = 0.00005
 """Of a core, for each node."""
 WAITING = (pb.TASK_STATE_NEW, pb.TASK_STATE_PENDING)
+GRACE_SECONDS = 3.0
+"""Three heartbeat periods."""
 CREATORS = 8
 CHANGES = 20
 PROCESSOR_TIMES = ("created and assigned, processor time", "then running, processor time")
@@ -116,6 +118,25 @@ def judge(report: Report, what: str, clock: Clock) -> None:
     print(f"{what}: {shown(own)}", flush=True)
 
 
+async def silences(agents: asyncio.subprocess.Process) -> dict[str, float]:
+    """The longest time in which each agent has sent nothing, since the previous call."""
+    assert agents.stdin is not None and agents.stdout is not None
+    agents.stdin.write(b"\n")
+    silent = {}
+    while words := (await agents.stdout.readline()).decode().split():
+        silent[words[0]] = float(words[1])
+    return silent
+
+
+async def judge_downs(report: Report, leader: Leader, agents: asyncio.subprocess.Process) -> None:
+    """The agents share one process, which can be so late that the leader is right to call them down."""
+    silent = await silences(agents)
+    report.figure("longest silence of an agent", max(silent.values()), unit="s")
+    report.figure("nodes called down", len(leader.downs))
+    wronged = [name for name in leader.downs if silent[name] < GRACE_SECONDS]
+    report.figure("nodes called down that had sent in time", len(wronged), at_most=0)
+
+
 async def timed(report: Report, what: str, work: Awaitable[object], *, at_most: float | None = None) -> None:
     began, used = monotonic(), process_time()
     await work
@@ -183,7 +204,7 @@ async def measure_here(options: argparse.Namespace, report: Report) -> None:
             nodes = leader.light_nodes(options.nodes)
         others = await stack.enter_async_context(nodes)
         # The leader's own node had no agent until now.
-        leader.downs = 0
+        leader.downs.clear()
         report.figure("nodes ready", monotonic() - began, unit="s")
         report.figure("nodes ready, processor time", process_time() - used, unit="s")
         leader.clock.taken()
@@ -193,7 +214,7 @@ async def measure_here(options: argparse.Namespace, report: Report) -> None:
             await published.measure(
                 leader, control, options.services, report, with_updates=not options.without_updates
             )
-            report.figure("nodes called down", leader.downs, at_most=0)
+            report.figure("nodes called down", len(leader.downs), at_most=0)
             if not options.grpc:
                 await published.judge_stops(others, report)
             return
@@ -204,13 +225,13 @@ async def measure_here(options: argparse.Namespace, report: Report) -> None:
                 lambda: len(tasks) >= total and not any(tasks.count("state", state) for state in WAITING)
             )
 
+        await silences(others)
         await timed(report, "created and assigned", assign(), at_most=ASSIGNED_SECONDS_MAX)
         await timed(
             report, "then running", until(lambda: tasks.count("state", pb.TASK_STATE_RUNNING) >= total)
         )
         judge(report, "creating", leader.clock)
-        # Their tasks are replaced, which is why there may be more than `total`.
-        report.figure("nodes called down", leader.downs, at_most=0)
+        await judge_downs(report, leader, others)
 
         waits = [await change_one(leader, control, number % options.services) for number in range(CHANGES)]
         report.spread("a change is planned", [planned for planned, _ in waits], worst=PLANNED_SECONDS_MAX)
