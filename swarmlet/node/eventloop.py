@@ -10,7 +10,7 @@ import gc
 import sys
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from time import monotonic, thread_time
+from time import monotonic
 
 import uvloop
 
@@ -20,8 +20,8 @@ _SWITCH_SECONDS = 0.001
 _THRESHOLDS = (5000, 1, 3)
 """Most of a transaction's objects are gone before a collection. Those that survive are not examined again."""
 _COLLECT_SECONDS = 30.0
-_SHORT_SECONDS = 0.01
-"""The survivors of a periodic collection that took less processor time are examined again."""
+_SURVIVORS_MAX = 20_000
+"""So many are examined again, in about 10 ms. A small swarm has fewer, so none of its garbage is frozen."""
 _THAW_SECONDS = 6 * 3600.0
 _THAW_GROWTH = 1.5
 
@@ -58,15 +58,10 @@ def short_collections() -> Iterator[None]:
     kept = gc.get_freeze_count()
     enough = 1
     """The lowest generation whose collection was thorough enough to freeze the objects that survived it."""
-    began = 0.0
 
     def collected(phase: str, info: dict[str, int]) -> None:
-        nonlocal thaw_at, kept, enough, began
-        if phase == "start":
-            began = thread_time()
-            return
-        is_short = info["generation"] > enough and thread_time() - began < _SHORT_SECONDS
-        if info["generation"] < enough or is_short:
+        nonlocal thaw_at, kept, enough
+        if phase != "stop" or info["generation"] < enough:
             return
         if monotonic() >= thaw_at:
             thaw_at = monotonic() + _THAW_SECONDS
@@ -74,8 +69,9 @@ def short_collections() -> Iterator[None]:
                 kept, enough = 0, 2
                 gc.unfreeze()
                 return
-        gc.freeze()
-        kept, enough = kept or gc.get_freeze_count(), 1
+        if len(gc.get_objects(generation=2)) > _SURVIVORS_MAX:
+            gc.freeze()
+            kept, enough = kept or gc.get_freeze_count(), 1
 
     thresholds = gc.get_threshold()
     gc.callbacks.append(collected)

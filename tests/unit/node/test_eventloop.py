@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import math
 import sys
 import weakref
 
@@ -30,6 +29,7 @@ def test_what_has_survived_a_collection_is_not_looked_at_again_until_its_time(
     with short_collections():
         knot = Knot()
         found = weakref.ref(knot)
+        knot.many = [[] for _ in range(50_000)]
         gc.collect(1)
         del knot
 
@@ -46,17 +46,17 @@ def test_what_has_survived_a_collection_is_not_looked_at_again_until_its_time(
     assert gc.get_freeze_count() == 0
 
 
-def test_a_daemon_that_allocates_little_still_collects_what_has_survived_a_collection(monkeypatch) -> None:
+@pytest.mark.parametrize("generation", [1, 2])
+def test_a_daemon_with_few_objects_collects_what_has_survived_a_collection(monkeypatch, generation) -> None:
     monkeypatch.setattr(eventloop, "_COLLECT_SECONDS", 0.001)
-    monkeypatch.setattr(eventloop, "_SHORT_SECONDS", math.inf)
     monkeypatch.setattr(eventloop, "tune_allocator", lambda: None)
     monkeypatch.setattr(eventloop, "_SWITCH_SECONDS", sys.getswitchinterval())
 
     async def main() -> None:
         knot, collected = Knot(), asyncio.Event()
         weakref.finalize(knot, collected.set)
-        gc.collect()
+        gc.collect(generation)
         del knot
-        await asyncio.wait_for(collected.wait(), 30)
+        await asyncio.wait_for(collected.wait(), 10)
 
     eventloop.run(main())
