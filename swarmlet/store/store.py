@@ -253,7 +253,9 @@ class Store:
         for write in writes:
             if isinstance(write.value, pb.Cluster):
                 require_level(write.value.feature_level, self._feature_level)
-        applied = [self._apply_write(index, transaction.time, write) for write in writes]
+        # Changes are kept for their events, and a part of a message would keep all of it in memory.
+        time = Timestamp(seconds=transaction.time.seconds, nanos=transaction.time.nanos)
+        applied = [self._apply_write(index, time, write) for write in writes]
         self.view.history.apply(index, transaction)
         self._remember(transaction.operation_id, index)
         for listener in self._listeners:
