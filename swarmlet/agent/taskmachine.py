@@ -164,6 +164,9 @@ class TaskMachine:
             # An adopted task may not have started yet, and this server may be a copy of the node's.
             await self._has_session.wait()
         await self._wait_for_predecessors()
+        if not taskstate.is_to_run(self.desired):
+            # The order to stop has ended one of these waits, and is about to cancel this.
+            await asyncio.Future()
         self._enter(pb.TASK_STATE_STARTING, "starting")
         async with self._running(self.task, self.controller):
             self._has_run = True

@@ -100,6 +100,20 @@ async def test_a_task_that_is_to_be_ready_is_held_there(tmp_path: Path) -> None:
         await manager.until_state(task, RUNNING)
 
 
+async def test_a_task_that_is_stopped_while_it_is_held_never_starts(tmp_path: Path) -> None:
+    manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned(pb.TASK_STATE_READY)
+    starts = []
+    runtime.check_may_start = starts.append
+
+    async with an_agent(manager, runtime, tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, pb.TASK_STATE_READY)
+        manager.assign(_stopping(task))
+        await manager.until_state(task, pb.TASK_STATE_SHUTDOWN)
+
+    assert starts == []
+
+
 async def test_a_shutdown_interrupts_a_long_preparation(tmp_path: Path) -> None:
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(prepare_seconds=3600))
     manager, task = FakeManager(), assigned()
