@@ -15,6 +15,7 @@ MISPLACED = "assigned node no longer meets constraints"
 """The error of a task that is stopped for this reason, as in Docker."""
 BACKUP_SERVICE = "swarmlet-backup"
 """The service id and name of the one-off tasks that run restic. There is no such service."""
+_PERIOD_NS_MIN = 60 * 10**9
 
 
 def is_terminal(state: TaskState.ValueType) -> bool:
@@ -35,6 +36,11 @@ def is_to_run(desired: TaskState.ValueType) -> bool:
 def has_completed(task: pb.Task) -> bool:
     """Whether a job's task has done its part. Elsewhere an end is never the aim."""
     return task.status.state == pb.TASK_STATE_COMPLETE and task.HasField("job_iteration")
+
+
+def is_periodic_run(task: pb.Task) -> bool:
+    """Whether the task has succeeded, and a long restart delay repeats it: Docker's way to schedule work."""
+    return task.status.state == pb.TASK_STATE_COMPLETE and task.spec.restart_policy.delay_ns >= _PERIOD_NS_MIN
 
 
 def is_desired_up(task: pb.Task) -> bool:

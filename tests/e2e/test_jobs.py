@@ -55,3 +55,16 @@ def test_a_job_goes_on_through_the_death_of_the_leader_and_repeats_nothing(
 
     lab.until(lambda: lab.replicas("work") == "0/2 (12/12 completed)", "all of the work")
     assert sorted(map(int, ledger.read_text().split())) == list(range(1, 13))
+
+
+def test_a_command_that_a_long_restart_delay_repeats_has_converged_once_it_has_succeeded(calm, tmp_path):
+    runs, wait = tmp_path / "runs", "--wait-timeout=10s"
+    calm.swarmlet(
+        *("service", "create", "--no-resolve-image", "--name", "nightly", "--restart-delay", "24h", wait),
+        *("none", "sh", "-c", f"echo run $STEP >>{runs}; exit $STATUS"),
+    )
+
+    calm.swarmlet("service", "update", wait, "--env-add", "STEP=2", "nightly")
+
+    assert runs.read_text().splitlines() == ["run", "run 2"]
+    calm.swarmlet("service", "update", wait, "--env-add", "STATUS=3", "nightly", fails=True)

@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_desired
+from swarmlet.api.taskstate import is_desired, is_periodic_run
 from swarmlet.cli.client import Client
+from swarmlet.rules.convergence.slot_tasks import counting_task
 
 
 class Stalled(NamedTuple):
@@ -28,7 +29,9 @@ def not_running(client: Client) -> list[Stalled]:
     for service in client.find(pb.Service, status=True):
         tasks, status = tasks_of[service.id], service.service_status
         waiting = [task for task in tasks if is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING]
-        is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and not waiting
+        is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and (
+            not waiting or is_periodic_run(counting_task(tasks))
+        )
         if status.running_tasks < status.desired_tasks and not is_job(service.spec.mode) and not is_done:
             failed = [task for task in tasks if task.status.err]
             stalled.append(Stalled(service.spec.name, service.id, next(reversed(failed or waiting), None)))

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired, is_terminal
+from swarmlet.api.taskstate import is_desired, is_periodic_run, is_terminal
 from swarmlet.control.resources.revisions import (
     network_names,
     rejoin_networks,
@@ -256,7 +256,7 @@ def _was_tried(s: PlanContext, ended: pb.Task) -> bool:
 def _has_failed(s: PlanContext, task: pb.Task) -> bool:
     if _has_no_node(s, task):
         return True
-    if not ended_by_itself(task) or is_finally_complete(task):
+    if not ended_by_itself(task) or is_finally_complete(task) or is_periodic_run(task):
         return False
     if ended_at(task) < time_of(s.service.update_status.started_at):
         # The user who resumed a paused update knew what had failed before.

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
-from swarmlet.api.taskstate import has_completed, is_desired
+from swarmlet.api.taskstate import has_completed, is_desired, is_periodic_run
 
 _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
 
@@ -27,16 +27,23 @@ def counting_task(tasks: Sequence[pb.Task]) -> pb.Task:
     """The completed task of a job, else the wanted task that has come farthest, else the last one."""
     completed = [task for task in tasks if has_completed(task)]
     desired = [task for task in tasks if is_desired(task)]
+    last = max(
+        (task for task in tasks if task.desired_state != pb.TASK_STATE_READY), key=age_of, default=None
+    )
+    if last is not None and is_periodic_run(last):
+        # The next task only waits for its turn.
+        return last
     if completed or desired:
         return max(completed or desired, key=lambda task: (task.status.state, age_of(task)))
     return max(tasks, key=age_of)
 
 
 def is_done(task: pb.Task) -> bool:
-    """Whether the task has ended with success, and nothing is to follow it."""
-    if task.status.state != pb.TASK_STATE_COMPLETE:
-        return False
-    return task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
+    """Whether the task has ended with success, and nothing is to follow it soon."""
+    is_final = (
+        task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
+    )
+    return is_periodic_run(task) or (is_final and task.status.state == pb.TASK_STATE_COMPLETE)
 
 
 def has_failed(task: pb.Task) -> bool:
