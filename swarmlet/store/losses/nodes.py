@@ -83,7 +83,9 @@ def leaving(
     is_sticky = has_volumes and placement.sticky_volumes and not is_held
     if not is_removed and (is_held or is_sticky):
         later = ". After --sticky-wait it starts elsewhere, without that" if is_sticky else ""
-        text = f"service {name} stops, and waits for {host}, which has its data{later}"
+        fits = any(n.id == task.node_id and node_matches(placement.constraints, n) for n in nodes)
+        cause = "" if fits else " but would not meet its constraints"
+        text = f"service {name} stops, and waits for {host}, which has its data{cause}{later}"
         remedy = '"swarmlet volume move" takes a volume to another node' if claimed else ""
         yield pb.Loss(kind=pb.LOSS_KIND_WAIT, service=name, text=text, remedy=remedy)
         return

@@ -235,7 +235,9 @@ def _replaced(plan: _Plan, service: pb.Service, spec: pb.ServiceSpec) -> Iterato
             yield loss(old, old.target, "keep that mount, or copy the data first")
     for old in sorted({each for task in plan.tasks_of(service) for each in unnamed_data(plan.view, task)}):
         if is_renamed or mounts.get(old.target, old).place != old.place:
-            remedy = '"swarmlet volume ls" names that volume, and "volume export" and "volume import" copy it'
+            remedy = (
+                'that volume stays: afterwards "swarmlet volume ls" names it, and "volume export" saves it'
+            )
             yield loss(old, old.target, remedy)
 
 

@@ -29,6 +29,11 @@ def data_path(volume: Json) -> Path:
     if volume["Driver"] != "local":
         raise FailedPrecondition(f"volume {volume['Name']} is of driver {volume['Driver']}, not a local one")
     if options := volume.get("Options"):
+        if "bind" in options.get("o", "").split(","):
+            raise FailedPrecondition(
+                f"volume {volume['Name']} only mounts the node's path {options.get('device')}: copy that "
+                'yourself. "swarmlet volume claim --force" chooses another node for it'
+            )
         kind = options.get("type") or "another file system"
         raise FailedPrecondition(
             f"volume {volume['Name']} only mounts data that is kept elsewhere (type {kind})"
