@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.field_marks import leads_to_marks, marked_fields
+from swarmlet.control.validation.holds import keep_holds
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 
@@ -50,6 +51,7 @@ def keep_unknown(requested: Message, current: Message, version: Version) -> None
 def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version: Version) -> None:
     """Adds to `requested` the present settings that a client of this version does not know."""
     keep_unknown(requested, current, version)
+    keep_holds(current, requested)
     for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
             return  # It is to be refused, not taken for the present form.

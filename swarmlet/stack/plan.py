@@ -15,6 +15,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
+from swarmlet.control.validation.holds import keep_holds
 from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
@@ -280,6 +281,7 @@ def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpe
             # Otherwise the same file could never get past a migration that has failed once.
             spec.task_template.force_update += 1
         keep_scale(spec.mode, current.spec.mode)
+        keep_holds(current.spec, spec)
     return spec
 
 

@@ -35,6 +35,10 @@ RECORD_FILE = "/opt/swarmlet/docker-node.json"
 SNAPSHOT_FILE = "/run/swarmlet-docker-swarm.json"
 """In memory: the state of a Docker swarm of one host, with its secrets, between leaving and importing it."""
 _START_TIMEOUT_SECONDS = 180.0
+_TWO_MANAGERS = (
+    "the swarm has two managers, and cannot be changed if either fails: "
+    'add a third with "swarmlet node promote", or "swarmlet node demote" one'
+)
 
 
 @dataclass
@@ -167,6 +171,8 @@ class Move:
         elif record.is_last:
             click.echo("Docker's swarm has ended, and all services run in Swarmlet.")
             click.echo('"swarmlet stack deploy --dry-run" names the edits that your files need, if any.')
+            if sum(node.spec.role == pb.NODE_ROLE_MANAGER for node in client.find(pb.Node)) == 2:
+                warn([_TWO_MANAGERS], "WARNING: ")
         elif record.services:
             click.echo(f"Now running in Swarmlet: {', '.join(record.services)}")
         elif importer.MANAGER_LABEL not in client.get(pb.Cluster).spec.labels:

@@ -88,6 +88,8 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> Plan:
         if problem := unfinished_update(service) or _why_data_is_lost(spec, places, plan.hosts.get(name)):
             plan.problems.append(f"service {name}: {problem}")
         else:
+            if storages(task):
+                _record_hold(spec)
             specs.services.append(spec)
             plan.changes += changes
     _place_data(plan, slots, nodes, everywhere)

@@ -171,6 +171,9 @@ PATH = "volumes: ['/srv/db:/0']"
             "replace the constraint node.id==idhost1 by node.hostname==host1",
             f"volumes: ['v:/0'], {ON_HOST1}",
         ),
+        # Mounts that were added or changed by hand.
+        ({"mount": "s_v"}, "", "mount volume s_v at /0", "volumes: ['v:/0']"),
+        ({"mount": "s_v"}, "volumes: ['w:/0']", "mount volume s_v at /0", "volumes: ['v:/0']"),
     ],
 )
 def test_an_old_file_is_refused_with_the_edit_that_it_needs(
@@ -184,7 +187,7 @@ def test_an_old_file_is_refused_with_the_edit_that_it_needs(
     before = servers.cluster.versions()
 
     def deploy(text):
-        volumes = "volumes: {v: {}}"
+        volumes = "volumes: {v: {}, w: {}}"
         (tmp_path / "s.yml").write_text(f"services: {{db: {{image: 'app:1', {text}}}}}\n{volumes}")
         return servers.run(f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s")
 
@@ -192,6 +195,7 @@ def test_an_old_file_is_refused_with_the_edit_that_it_needs(
 
     assert done.exit_code == 1 and edit in done.output and servers.cluster.versions() == before
     assert deploy(new).exit_code == 0
+    assert "the file would undo" in deploy(old).output
 
 
 def test_a_file_does_not_end_the_wait_for_a_host_but_an_update_may_end_a_hold(servers, docker, tmp_path):
@@ -249,3 +253,12 @@ def test_a_volume_is_held_until_docker_has_removed_its_tasks_containers(monkeypa
 
     assert [call.args[0] for call in engine.delete.call_args_list] == deleted
     assert bool(left) != bool(deleted)
+
+
+@pytest.mark.parametrize(("roles", "is_said"), [("manager worker worker", True), ("worker " * 3, False)])
+def test_the_last_move_says_if_the_swarm_has_two_managers(servers, docker, roles, is_said):
+    succeed(servers, IMPORT)
+
+    outputs = [succeed(servers, f"{MOVE}{n} --role {role}") for n, role in enumerate(roles.split(), 1)]
+
+    assert ["has two managers" in each for each in outputs] == [False, False, is_said]
