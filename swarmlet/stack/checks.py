@@ -17,6 +17,7 @@ from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
 from swarmlet.control.resources.revisions import with_present_backup
 from swarmlet.control.resources.services import check_level, updated_spec
+from swarmlet.control.validation.holds import inherit_holds
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
@@ -56,6 +57,8 @@ def check(
             continue
         try:
             _check_service(view, spec, current)
+            if current is None:
+                inherit_holds(state.cluster, deepcopy(spec))
         except SwarmletError as error:
             problems.append(f"service {spec.name}: {error}")
     keys, taken = _by_free_ports(view, specs, state.services, moving)

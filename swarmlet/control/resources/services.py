@@ -34,7 +34,7 @@ from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation import backups
-from swarmlet.control.validation.holds import check_holds
+from swarmlet.control.validation.holds import check_holds, restore_holds, save_holds
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.route_options import check_passwords, option_warnings
@@ -127,6 +127,7 @@ class Services(ControlBase):
             _check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
             check_level(transaction.view, service.spec)
+            restore_holds(transaction, service.spec)
             if not request.losses_shown:
                 lost[:] = loss_warnings(transaction.view, specs=[service.spec])
             transaction.create(service)
@@ -207,6 +208,7 @@ class Services(ControlBase):
         def remove(transaction: Transaction) -> None:
             service = find_named(transaction.view.services, request.service_id)
             check_removable(transaction.view, service)
+            save_holds(transaction, service.spec)
             transaction.delete(pb.Service, service.id)
 
         index = await self._commit(request.operation_id, remove)

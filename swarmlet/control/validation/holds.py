@@ -6,11 +6,15 @@ The import records that in labels. A file lacks them, whereas `service update` k
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
+
+from google.protobuf.json_format import MessageToJson, Parse, ParseError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.rules.constraints import parse_constraints
 from swarmlet.rules.storage import storages
+from swarmlet.store.store import Transaction
 from swarmlet.store.volumes import ignores_claims
 
 HOLD_LABEL = "swarmlet.hold"
@@ -20,25 +24,63 @@ DOCKER_NODE_LABEL = "swarmlet.docker-node."
 """Followed by Docker's id of a node that a constraint named: its hostname."""
 WAITS_FOR = "node.labels.swarmlet.waits-for=="
 """Followed by a hostname: a constraint that no node meets, until that host has moved."""
+_REMOVED_LABEL = "swarmlet.removed-hold."
+"""Of the swarm, followed by a removed service's name: what a new one of that name needs, as JSON."""
 
 
-def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
+def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_removed: bool = False) -> None:
     """Raises FailedPrecondition with the edits that the file needs."""
     if edits := _edits(current, requested):
         text = f"the file would undo what the import from Docker did for {current.name}: {'; '.join(edits)}"
-        is_waiting = any(each.startswith(WAITS_FOR) for each in current.task_template.placement.constraints)
-        if HOLD_LABEL in current.labels and not is_waiting:
-            text += (
-                f'. To go without, first run "swarmlet service update --label-rm {HOLD_LABEL} {current.name}"'
-            )
+        if is_removed:
+            text += f". To do without, give the service the label {HOLD_LABEL}"
+        elif not any(each.startswith(WAITS_FOR) for each in current.task_template.placement.constraints):
+            text += '. To do without, first make that change with "swarmlet service update"'
         raise FailedPrecondition(text)
+
+
+def save_holds(transaction: Transaction, removed: pb.ServiceSpec) -> None:
+    """Remembers the holds of a service that is being removed, as users remove a stack to deploy it anew."""
+    cluster, task = transaction.view.cluster(), removed.task_template
+    if cluster is None or HOLD_LABEL not in removed.labels:
+        return
+    saved = pb.ServiceSpec(name=removed.name, labels=_labels(removed))
+    placement = saved.task_template.placement
+    placement.pin_volumes = task.placement.pin_volumes
+    placement.constraints.extend(
+        each for each in task.placement.constraints if not each.startswith(WAITS_FOR)
+    )
+    saved.task_template.container_spec.mounts.extend(pb.Mount(**each._asdict()) for each in storages(task))
+    with transaction.edit(cluster) as changed:
+        changed.spec.labels[_REMOVED_LABEL + removed.name] = MessageToJson(saved, indent=None)
+
+
+def inherit_holds(cluster: pb.Cluster, new: pb.ServiceSpec) -> bool:
+    """Gives a new service the holds of a removed namesake, if it had any. Raises as `check_holds`."""
+    if (text := cluster.spec.labels.get(_REMOVED_LABEL + new.name)) is None:
+        return False
+    with suppress(ParseError):
+        saved = Parse(text, pb.ServiceSpec())
+        check_holds(saved, new, is_removed=True)
+        keep_holds(saved, new)
+    return True
+
+
+def restore_holds(transaction: Transaction, new: pb.ServiceSpec) -> None:
+    """Does `inherit_holds`, and forgets what was saved."""
+    if (cluster := transaction.view.cluster()) is not None and inherit_holds(cluster, new):
+        with transaction.edit(cluster) as changed:
+            del changed.spec.labels[_REMOVED_LABEL + new.name]
 
 
 def keep_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
     """Gives the labels to the spec of a file that needs no edit, so that older files are still refused."""
-    labels = {k: v for k, v in current.labels.items() if k == HOLD_LABEL or k.startswith(DOCKER_NODE_LABEL)}
-    if labels and not _edits(current, requested):
+    if (labels := _labels(current)) and not _edits(current, requested):
         requested.labels.update({**labels, **requested.labels})
+
+
+def _labels(spec: pb.ServiceSpec) -> dict[str, str]:
+    return {k: v for k, v in spec.labels.items() if k == HOLD_LABEL or k.startswith(DOCKER_NODE_LABEL)}
 
 
 def _edits(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> list[str]:
@@ -57,7 +99,10 @@ def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str
     if HOLD_LABEL not in current.labels or HOLD_LABEL in requested.labels or ignores_claims(new.placement):
         return
     held, kept = current.labels[HOLD_LABEL].split(","), parse_constraints(new.placement.constraints)
-    needed = parse_constraints([each for each in held if each not in ("", PIN)])
+    needed = [*parse_constraints([each for each in held if each not in ("", PIN)])]
+    if any(each.is_path for each in storages(old)):
+        # The user may have moved the path since the import.
+        needed += (c for c in parse_constraints(old.placement.constraints) if c.key == "node.hostname")
     for each in (each for each in old.placement.constraints if parse_constraints([each])[0] not in kept):
         if each.startswith(WAITS_FOR):
             yield f"first move {each.removeprefix(WAITS_FOR)}, which has its data"

@@ -232,7 +232,10 @@ def _replaced(plan: _Plan, service: pb.Service, spec: pb.ServiceSpec) -> Iterato
         return
     for old in data_storages(plan.view, before):
         if plan.is_filled(service, old) and not _is_kept(plan, old, mounts, is_renamed=is_renamed):
-            yield loss(old, old.target, "keep that mount, or copy the data first")
+            remedy = (
+                "that data stays there" if plan.is_rollback else "keep that mount, or copy the data first"
+            )
+            yield loss(old, old.target, remedy)
     for old in sorted({each for task in plan.tasks_of(service) for each in unnamed_data(plan.view, task)}):
         if is_renamed or mounts.get(old.target, old).place != old.place:
             remedy = (

@@ -196,6 +196,11 @@ def test_an_old_file_is_refused_with_the_edit_that_it_needs(
     assert done.exit_code == 1 and edit in done.output and servers.cluster.versions() == before
     assert deploy(new).exit_code == 0
     assert "the file would undo" in deploy(old).output
+    succeed(servers, "service rm s_db")
+    before = servers.cluster.versions()
+    assert "the file would undo" in deploy(old).output and servers.cluster.versions() == before
+    assert deploy(new).exit_code == 0
+    assert "the file would undo" in deploy(old).output
 
 
 def test_a_file_does_not_end_the_wait_for_a_host_but_an_update_may_end_a_hold(servers, docker, tmp_path):
@@ -262,3 +267,39 @@ def test_the_last_move_says_if_the_swarm_has_two_managers(servers, docker, roles
     outputs = [succeed(servers, f"{MOVE}{n} --role {role}") for n, role in enumerate(roles.split(), 1)]
 
     assert ["has two managers" in each for each in outputs] == [False, False, is_said]
+
+
+def test_the_ways_to_an_intended_change_of_a_mount_keep_the_hold(servers, docker, tmp_path):
+    add(docker, a_docker_service("s_db", "s_v"), "host1")
+    for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):
+        succeed(servers, line)
+
+    def deploy(volume, labels="{}"):
+        service = f"{{image: 'app:1', volumes: ['{volume}:/0'], deploy: {{labels: {labels}}}}}"
+        (tmp_path / "s.yml").write_text(f"services: {{db: {service}}}\nvolumes: {{v: {{}}, w: {{}}}}")
+        return servers.run(f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s")
+
+    assert 'first make that change with "swarmlet service update"' in deploy("w").output
+    succeed(servers, "service update -d --mount-add src=s_w,dst=/0 s_db")
+    assert deploy("w").exit_code == 0
+    assert "mount volume s_w at /0" in deploy("v").output
+
+    succeed(servers, "service rm s_db")
+    assert "mount volume s_w at /0" in servers.run("service create -d --name s_db app:1").output
+    assert "give the service the label swarmlet.hold" in deploy("v").output
+    assert deploy("v", "[swarmlet.hold]").exit_code == 0
+    assert "mount volume s_v at /0" in deploy("w").output
+    assert not servers.cluster.view.cluster().spec.labels
+
+
+def test_the_hold_follows_a_path_that_is_moved_to_another_host(servers, docker, tmp_path):
+    add(docker, a_docker_service("s_db", "/srv/db"), "host1")
+    for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):
+        succeed(servers, line)
+    edit = "--constraint-rm node.hostname==host1 --constraint-add node.hostname==host2"
+    succeed(servers, f"service update -d {edit} s_db")
+    (tmp_path / "s.yml").write_text(f"services: {{db: {{image: 'app:1', {PATH}, {ON_HOST1}}}}}")
+
+    done = servers.run(f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s")
+
+    assert done.exit_code == 1 and "add the constraint node.hostname==host2" in done.output
