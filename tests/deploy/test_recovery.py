@@ -43,7 +43,7 @@ services:
       pin_volumes: true
       backup:
         cron: "* * * * *"
-        command: pg_dumpall -h 127.0.0.1 -U postgres
+        command: pg_dump -h 127.0.0.1 -U postgres --clean --if-exists
         restore_command: psql -h 127.0.0.1 -U postgres
   web:
     image: {IMAGE}
@@ -132,7 +132,7 @@ def story(tmp_path_factory):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         try:
-            postgres.write_image(client.directory / "shop.tar", ["pg_dump", "pg_dumpall"])
+            postgres.write_image(client.directory / "shop.tar", ["pg_dump"])
             restic.write_image(client.directory / "restic.tar")
             router_image.write(traefik.program(), client.directory / "traefik.tar")
             restic.program("garage")
