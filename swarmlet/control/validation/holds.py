@@ -12,6 +12,7 @@ from google.protobuf.json_format import MessageToJson, Parse, ParseError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.constraints import parse_constraints
 from swarmlet.rules.storage import storages
 from swarmlet.store.store import Transaction
@@ -109,6 +110,9 @@ def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str
         elif parse_constraints([each])[0] in needed:
             yield f"add the constraint {each}, which keeps it with its data"
     for lost in (each for each in storages(old) if each not in storages(new)):
-        yield f"mount {lost} at {lost.target}, which has its data"
+        prefix = f"{current.labels.get(STACK_LABEL)}_"
+        is_named = lost.is_path or lost.source.startswith(prefix)
+        declared = "" if is_named else ', and declare that volume with "external: true"'
+        yield f"mount {lost} at {lost.target}, which has its data{declared}"
     if PIN in held and old.placement.pin_volumes and not new.placement.pin_volumes:
         yield f'add "{PIN}" below x-swarmlet, which keeps it with its data'

@@ -172,6 +172,7 @@ PATH = "volumes: ['/srv/db:/0']"
             f"volumes: ['v:/0'], {ON_HOST1}",
         ),
         # Mounts that were added or changed by hand.
+        ({"mount": "x"}, "", 'declare that volume with "external: true"', "volumes: ['x:/0']"),
         ({"mount": "s_v"}, "", "mount volume s_v at /0", "volumes: ['v:/0']"),
         ({"mount": "s_v"}, "volumes: ['w:/0']", "mount volume s_v at /0", "volumes: ['v:/0']"),
     ],
@@ -187,7 +188,7 @@ def test_an_old_file_is_refused_with_the_edit_that_it_needs(
     before = servers.cluster.versions()
 
     def deploy(text):
-        volumes = "volumes: {v: {}, w: {}}"
+        volumes = "volumes: {v: {}, w: {}, x: {external: true}}"
         (tmp_path / "s.yml").write_text(f"services: {{db: {{image: 'app:1', {text}}}}}\n{volumes}")
         return servers.run(f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s")
 
