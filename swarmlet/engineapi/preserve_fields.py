@@ -14,7 +14,6 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.field_marks import leads_to_marks, marked_fields
-from swarmlet.control.validation.holds import keep_holds
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 
@@ -50,6 +49,9 @@ def keep_unknown(requested: Message, current: Message, version: Version) -> None
 
 def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version: Version) -> None:
     """Adds to `requested` the present settings that a client of this version does not know."""
+    # Workers load this module too, and none of the managers' code.
+    from swarmlet.control.validation.holds import keep_holds
+
     keep_unknown(requested, current, version)
     keep_holds(current, requested)
     for server in requested.task_template.container_spec.dns_config.nameservers:
