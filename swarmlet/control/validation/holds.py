@@ -36,7 +36,7 @@ def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_remove
         if is_removed:
             text += f". To do without, give the service the label {HOLD_LABEL}"
         elif not any(each.startswith(WAITS_FOR) for each in current.task_template.placement.constraints):
-            text += '. To do without, first make that change with "swarmlet service update"'
+            text += '. To do without, first remove that with "swarmlet service update"'
         raise FailedPrecondition(text)
 
 

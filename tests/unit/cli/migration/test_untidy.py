@@ -280,7 +280,7 @@ def test_the_ways_to_an_intended_change_of_a_mount_keep_the_hold(servers, docker
         (tmp_path / "s.yml").write_text(f"services: {{db: {service}}}\nvolumes: {{v: {{}}, w: {{}}}}")
         return servers.run(f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s")
 
-    assert 'first make that change with "swarmlet service update"' in deploy("w").output
+    assert 'first remove that with "swarmlet service update"' in deploy("w").output
     succeed(servers, "service update -d --mount-add src=s_w,dst=/0 s_db")
     assert deploy("w").exit_code == 0
     assert "mount volume s_w at /0" in deploy("v").output
