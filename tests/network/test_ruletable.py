@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Interface
 from typing import TypeVar
 
@@ -208,3 +209,19 @@ def test_a_copy_stands_in_while_a_table_is_written_anew() -> None:
         assert nft.tables() == set()
 
     namespaces.scratch(work)
+
+
+def test_threads_list_the_tables_of_their_namespaces_at_the_same_time():
+    sets = [f"add set ip example s{n} {{ type ipv4_addr . inet_proto . inet_service; }}" for n in range(100)]
+    found = []
+
+    def list_types():
+        nft = Nft()
+        nft.rewrite("ip example", "\n".join(sets))
+        listings = (nft.listed("list table ip example", elements=False) for _ in range(200))
+        found.append({tuple(each["set"]["type"]) for one in listings for each in one if "set" in each})
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(namespaces.scratch, [list_types] * 4))
+
+    assert found == [{("ipv4_addr", "inet_proto", "inet_service")}] * 4

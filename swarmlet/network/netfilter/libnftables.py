@@ -8,6 +8,7 @@ import functools
 import json
 import os
 import subprocess
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +29,9 @@ for what other threads open meanwhile."""
 _PROGRAM_TIMEOUT_SECONDS = 30.0
 _TRIED = "ip6 swarmlet_tried"
 _GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
+_LIBRARY_LOCK = threading.Lock()
+"""The library is not thread-safe, even with a context for each thread: two listings at once mix up the types
+of their sets, or abort the process."""
 
 
 def generation() -> int:
@@ -131,8 +135,10 @@ class Nft:
 
     def _execute(self, commands: str, *, flags: int) -> tuple[bytes, str | None]:
         """Runs the commands. Returns the output, and the error if they failed."""
-        is_safe = len(os.listdir("/proc/self/fd")) < _OPEN_FILES_MAX  # noqa: PTH208
-        output, error = (self._in_library if is_safe else _in_program)(commands, flags)
+        with _LIBRARY_LOCK:
+            is_safe = len(os.listdir("/proc/self/fd")) < _OPEN_FILES_MAX  # noqa: PTH208
+            result = self._in_library(commands, flags) if is_safe else None
+        output, error = result or _in_program(commands, flags)
         if error is None:
             return output, None
         return b"", " ".join(error.decode(errors="replace").split())[:_ERROR_TEXT_MAX]
