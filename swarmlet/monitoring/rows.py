@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import in_state_since
+from swarmlet.api.taskstate import in_state_since, is_periodic_run
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
@@ -190,6 +190,7 @@ def task_row(task: pb.Task) -> Row:
         "oneOff": word_of(pb.OneOff, task.one_off),
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
+        "period": task.spec.restart_policy.delay_ns / 1e9 if is_periodic_run(task) else 0,
     }
     if task.left_volumes_on:
         row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])

@@ -68,3 +68,13 @@ def test_a_command_that_a_long_restart_delay_repeats_has_converged_once_it_has_s
 
     assert runs.read_text().splitlines() == ["run", "run 2"]
     calm.swarmlet("service", "update", wait, "--env-add", "STATUS=3", "nightly", fails=True)
+
+
+def test_a_server_that_ends_at_once_fails_its_deployment_whatever_its_restart_delay(calm):
+    output = calm.swarmlet(
+        *("service", "create", "--no-resolve-image", "--name", "server", "--restart-delay", "2m"),
+        *("--publish", "target=80,mode=host", "--wait-timeout=3s", "none", "true"),
+        fails=True,
+    )
+
+    assert "ended, tried again every 2m0s" in output

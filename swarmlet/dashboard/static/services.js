@@ -19,7 +19,7 @@ const LEVEL = { critical: "bad", warning: "warn" };
 /** How a service is, in a word and a mark. */
 export function ServiceState({ row }) {
   const isJob = row.iteration != null;
-  const done = isJob ? row.completed : row.running;
+  const done = isJob ? row.completed : row.running + row.completed;
   const text = isJob ? `${row.completed} of ${row.wanted} done` : `${row.running} of ${row.wanted}`;
   const found = problemOf(row.id);
   const is = found ? LEVEL[found.severity] : done >= row.wanted ? "ok" : "wait";

@@ -60,6 +60,7 @@ class Health:
     wanted: int = 0
     running: int = 0
     completed: int = 0
+    """Slots of a job that are done, or of a periodic command between two runs."""
     starting: int = 0
     failed: int = 0
     """Failures within FAILURE_SECONDS of tasks with the present spec."""
@@ -119,7 +120,7 @@ def health_of(
     if is_job:
         # Of a job the newest run alone.
         tasks = [task for task in tasks if task.get("iteration") == service["iteration"]]
-    slots, completed = set(), set()
+    slots, completed = set(), set() if is_job else _between_runs(tasks, now)
     for task in tasks:
         state, slot = task["state"], slot_of(task)
         is_wanted = task.get("desired", "new") not in _TO_GO
@@ -159,6 +160,19 @@ def health_of(
     return health
 
 
+def _between_runs(tasks: Collection[Row], now: float) -> set[object]:
+    """Returns the slots whose last run was periodic, and whose next one is not late."""
+    if not any("period" in task for task in tasks):
+        return set()
+    begun = (task for task in tasks if task["state"] in ("running", "complete", *FAILED))
+    last = {slot_of(task): task for task in sorted(begun, key=lambda task: task["created"])}
+    return {
+        slot
+        for slot, task in last.items()
+        if "period" in task and now < task["since"] + task["period"] + START_SECONDS
+    }
+
+
 def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
     """Whether the last update probably caused the service's problem, so that a rollback would end it."""
     update = service["update"]
@@ -195,7 +209,7 @@ def service_problem(
             severity, "service", service["id"], title, reason="\n".join(reported), since=since, facts=facts
         )
 
-    is_short = health.running < health.wanted
+    is_short = health.running + health.completed < health.wanted
     # Right after a change there may be no task yet.
     is_late = now - (health.waiting_since or max(health.reason_at, service["updated"])) > START_SECONDS
     has_failed = now - health.reason_at < FAILURE_SECONDS

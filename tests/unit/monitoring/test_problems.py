@@ -69,6 +69,45 @@ def test_what_does_not_run_says_why_in_full() -> None:
     )
 
 
+def a_nightly_run(service, *, ago):
+    service.spec.task_template.restart_policy.delay_ns = 86_400 * 10**9
+    task = a_task(service, node_id="one")
+    task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
+    task.status.state, task.desired_state = pb.TASK_STATE_COMPLETE, pb.TASK_STATE_SHUTDOWN
+    return {**task_row(task), "since": NOW_SECONDS - ago, "created": NOW_SECONDS - ago - 5}
+
+
+@pytest.mark.parametrize(
+    ("ago", "state", "is_missed"),
+    [(3600, "ready", False), (86_402, "starting", False), (86_500, "pending", True)],
+)
+def test_a_command_that_a_restart_delay_repeats_is_missed_only_after_its_time(ago, state, is_missed):
+    service = a_service("dump")
+
+    found = judged(service, a_nightly_run(service, ago=ago), a_row(service, state, ago=ago))
+
+    assert found == ((CRITICAL, "dump does not run", "") if is_missed else None)
+
+
+def test_a_repeated_command_whose_last_run_has_failed_is_a_problem():
+    service = a_service("dump")
+    failed = a_row(service, "failed", error="exit 1", ago=600, desired="shutdown")
+
+    found = judged(service, failed, a_nightly_run(service, ago=3600), a_row(service, "ready", ago=600))
+
+    assert found == (CRITICAL, "dump does not run", "exit 1")
+
+
+@pytest.mark.parametrize("kind", ["ports", "routes"])
+def test_a_server_that_has_ended_is_missed_whatever_its_restart_delay(kind):
+    service = a_service("web")
+    getattr(service.spec.endpoint_spec, kind).add()
+
+    found = judged(service, a_nightly_run(service, ago=60), a_row(service, "ready", ago=60))
+
+    assert found == (CRITICAL, "web does not run", "")
+
+
 def test_a_task_that_starts_for_long_is_missed() -> None:
     service = a_service("web")
 
