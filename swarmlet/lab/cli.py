@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.errors import SwarmletError
+from swarmlet.util.plurals import counted
 
 if TYPE_CHECKING:
     from swarmlet.lab.cluster import Lab
@@ -297,9 +298,9 @@ def _print_next_steps(made: Lab, seconds: float, directory: Path | None) -> None
 
     managers = len(made.layout.managers)
     workers = len(made.layout.nodes) - managers
-    size = f"{managers} manager{'s' * (managers > 1)}"
+    size = counted(managers, "manager")
     if workers:
-        size += f", {workers} worker{'s' * (workers > 1)}"
+        size += f", {counted(workers, 'worker')}"
     option = f" --dir {shlex.quote(str(made.layout.directory))}" if directory else ""
     click.echo(f"{size} ready in {seconds:.1f} s ({made.layout.runtime} runtime, {made.layout.directory})\n")
     if made.layout.hosts and made.layout.runtime == "docker":

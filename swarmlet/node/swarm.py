@@ -51,6 +51,7 @@ from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer
+from swarmlet.util.plurals import counted
 from swarmlet.util.task_set import cancel, run_to_completion
 
 if TYPE_CHECKING:
@@ -212,7 +213,7 @@ class SwarmNode:
             response.warnings.append(f"This node can run no tasks: {self.agent.why_not_ready}")
         if count := len(self.agent.unreachable_nodes):
             response.warnings.append(
-                f"This node cannot reach {count} other node{'s' if count > 1 else ''}, and sends requests "
+                f"This node cannot reach {counted(count, 'other node')}, and sends requests "
                 "to the remaining tasks of each service."
             )
         if self.manager is not None:

@@ -11,6 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.ids import id_from
 from swarmlet.rules.project_files import is_folder
+from swarmlet.util.plurals import plural
 
 LOCAL_DRIVERS = ("", "local")
 LOST = " (lost)"
@@ -99,7 +100,7 @@ def describe_volumes(names: Collection[str]) -> str:
     """Returns a text like "volumes data, logs"."""
     shown = sorted(names)[:_NAMES_MAX]
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
-    return f"volume{'s' * (len(names) > 1)} {', '.join(shown)}{more}"
+    return f"{plural(len(names), 'volume')} {', '.join(shown)}{more}"
 
 
 def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:

@@ -96,7 +96,7 @@ async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool
     when = f"the deployment of {undone[0][1].created_at.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
     if not specs:
         raise FailedPrecondition("\n".join([*notes, f"{when} changed no service that can be rolled back"]))
-    further = f": --steps {steps + 1} goes further back" * (steps < len(deployments))
+    further = f": --steps {steps + 1} goes further back" if steps < len(deployments) else ""
     head = f"Going back to before {when}" if numbers else f"Already back to before {when}{further}"
     plan, state = await plan_specs(cluster, stack, histories, specs)
     changes = [replace(each, revision=numbers.get(each.spec.name, 0)) for each in plan.services]

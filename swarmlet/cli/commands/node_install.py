@@ -134,5 +134,5 @@ def reboot(
     from swarmlet.cli.provision.reboot import reboot_nodes
 
     if bool(args) == is_all:
-        raise CliError("name the nodes to reboot, or use --all" + ", but not both" * is_all)
+        raise CliError("name the nodes to reboot, or use --all" + (", but not both" if is_all else ""))
     reboot_nodes(options, args, force=force, timeout_seconds=wait_timeout / 1e9)

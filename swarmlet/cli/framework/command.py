@@ -24,6 +24,7 @@ from swarmlet.cli.framework.completion import ALWAYS, Offer, for_flag, words
 from swarmlet.cli.framework.examples import EXAMPLES
 from swarmlet.cli.output.terminal import escaping_output
 from swarmlet.cli.values import parse_bool
+from swarmlet.util.plurals import counted
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -195,11 +196,11 @@ class Command(click.Command):
         if greatest == 0:
             desired = "accepts no arguments"
         elif least == greatest:
-            desired = f"requires {least} argument{'s' * (least != 1)}"
-        elif given < least:
-            desired = f"requires at least {least} argument{'s' * (least != 1)}"
+            desired = f"requires {counted(least, 'argument')}"
+        elif greatest is None or given < least:
+            desired = f"requires at least {counted(least, 'argument')}"
         else:
-            desired = f"requires at most {greatest} argument{'s' * (greatest != 1)}"
+            desired = f"requires at most {counted(greatest, 'argument')}"
         from swarmlet.cli.framework import suggestions
 
         text = f"{ctx.find_root().info_name}: '{ctx.command_path}' {desired}\n"

@@ -112,5 +112,5 @@ def _wait_for_pid(manager: Engine, service_id: str) -> int:
 def _remove_reader(manager: Engine) -> None:
     manager.delete(f"/services/{READER}")
     path = f"/containers/json?all=1&filters={quote(json.dumps({'name': [READER]}))}"
-    wait_until(lambda: "the task that read the secrets is still there" * bool(manager.get(path)), 60)
+    wait_until(lambda: "the task that read the secrets is still there" if manager.get(path) else "", 60)
     manager.delete(f"/images/{_IMAGE}")

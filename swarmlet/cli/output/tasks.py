@@ -113,12 +113,13 @@ def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error
     since = (now - in_state_since(task).ToDatetime(tzinfo=UTC)).total_seconds()
     state = pretty_word(word_of(pb.TaskState, task.status.state))
+    canary = " (canary)" if names.is_canary(task) else ""
     return {
         "ID": short_id(task.id) if truncate else task.id,
         "Image": familiar_image(image) if truncate else image,
         "Node": names.node(task.node_id),
         "DesiredState": pretty_word(word_of(pb.TaskState, task.desired_state)),
-        "CurrentState": f"{state} {human_duration(since).lower()} ago{' (canary)' * names.is_canary(task)}",
+        "CurrentState": f"{state} {human_duration(since).lower()} ago{canary}",
         "Error": f'"{error}"' if error else "",
         "Ports": ",".join(host_port(port) for port in task.status.port_status.ports),
     }

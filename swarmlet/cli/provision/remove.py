@@ -255,7 +255,7 @@ def _demote(client: Client, node: pb.Node, settings: Settings) -> None:
         warn([f"{node.description.hostname}: demoting"])
         warn(client.update(pb.Node, node.id, edit).warnings, "WARNING: ")
     wait_until(
-        lambda: "it still votes" * client.get(pb.Node, node.id).HasField("manager_status"),
+        lambda: "it still votes" if client.get(pb.Node, node.id).HasField("manager_status") else "",
         settings.timeout_seconds,
     )
 

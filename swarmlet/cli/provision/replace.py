@@ -88,7 +88,8 @@ def demote(client: Client, host: Host, node: pb.Node) -> None:
         found.spec.role = pb.NODE_ROLE_WORKER
 
     def why_not_demoted() -> str:
-        return f"{_described(node)} still votes" * client.get(pb.Node, node.id).HasField("manager_status")
+        is_voter = client.get(pb.Node, node.id).HasField("manager_status")
+        return f"{_described(node)} still votes" if is_voter else ""
 
     host.say(f"replacing {_described(node)}, which is Down")
     client.update(pb.Node, node.id, edit)
@@ -170,7 +171,7 @@ def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Nod
 
 
 def _how_to_remove(node: pb.Node) -> str:
-    demotion = f'"swarmlet node demote {node.id}" and ' * (node.spec.role == pb.NODE_ROLE_MANAGER)
+    demotion = f'"swarmlet node demote {node.id}" and ' if node.spec.role == pb.NODE_ROLE_MANAGER else ""
     return f'If that node is gone for good, first run {demotion}"swarmlet node rm --force {node.id}"'
 
 

@@ -81,7 +81,8 @@ class Repository:
             )
         chosen = layout.newest(snapshots, at)
         if chosen is None:
-            raise CliError(f"{self.url} has no backup of the swarm's state{' that old' * bool(snapshots)}")
+            age = " that old" if snapshots else ""
+            raise CliError(f"{self.url} has no backup of the swarm's state{age}")
         return chosen
 
     def _restic(self, host: Host, arguments: Sequence[str], timeout_seconds: int) -> bytes:

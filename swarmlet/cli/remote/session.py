@@ -116,7 +116,7 @@ def run(destination: Destination, command: str, stdin: bytes = b"") -> Completed
     share(destination)
     done = _run(destination.command(run=command), stdin)
     if done.status == FAILED:
-        raise SshFailed(f"the connection broke{': ' * bool(done.errors)}{done.errors}")
+        raise SshFailed(f"the connection broke{': ' if done.errors else ''}{done.errors}")
     return done
 
 

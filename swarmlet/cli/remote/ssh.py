@@ -59,7 +59,7 @@ class Destination:
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{self.user}{'@' * bool(self.user)}{host}{':' * bool(self.port)}{self.port}"
+        return f"{self.user}{'@' if self.user else ''}{host}{':' if self.port else ''}{self.port}"
 
     @property
     def url(self) -> str:

@@ -38,6 +38,7 @@ from swarmlet.rules.convergence.convergence import (
 from swarmlet.rules.convergence.slot_tasks import Key
 from swarmlet.rules.convergence.task_errors import state_of
 from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.util.plurals import counted
 
 BARS_MAX = 20
 """Services with more tasks than this get only the overall line."""
@@ -467,7 +468,7 @@ def _next_run(service: pb.Service) -> str:
 
 def _stopping(status: ConvergenceStatus) -> str:
     count = len(status.stopping)
-    return f"waiting for {count} task{'s' * (count > 1)} to stop" if count else "all tasks have stopped"
+    return f"waiting for {counted(count, 'task')} to stop" if count else "all tasks have stopped"
 
 
 def _nothing(status: ConvergenceStatus) -> str:

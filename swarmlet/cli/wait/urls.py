@@ -15,7 +15,7 @@ from swarmlet.rules.routes.spec import route_name
 
 
 def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> None:
-    """Prints a line for each route of the services. With `quiet`, only warns of those that lack something."""
+    """Prints a line for each route of the services. With `quiet`, only warns of routes that are not ready."""
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if service_ids else ()
     for route in (each for each in routes if each.service_id in service_ids):
         url, lacking = f"https://{route_name(route.route)}", "; ".join(_route_problems(route))

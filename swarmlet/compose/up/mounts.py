@@ -24,6 +24,7 @@ from swarmlet.compose.up.sources import LOCAL, Kind, Mount, Sources, may_create,
 from swarmlet.rules.project_files import COPIES_LABEL, DATA_LABEL, FOLDER_LABEL, PART_BYTES, PROJECT_BYTES_MAX
 from swarmlet.rules.storage import is_data_path
 from swarmlet.rules.volumes import is_local
+from swarmlet.util.plurals import counted
 
 
 class Mounts:
@@ -199,7 +200,7 @@ class Mounts:
         common: dict[str, Any] = {"target": str(target), **(owner if is_private else {})}
         common |= {"x-writable": True} if writers and not is_folder else {}
         count = sum(not stat.S_ISDIR(found.st_mode) for _, found in entries)
-        line = f"{count} file{'s' * (count != 1)}, sent with the service"
+        line = f"{counted(count, 'file')}, sent with the service"
         if not source.exists():
             line = "an empty folder, since it does not exist here"
         if data := sorted(self._relative(path) for path in hidden - self._sources.covered(service, mount)):
@@ -245,7 +246,7 @@ class Mounts:
         secret -= {path for path in secret if {path, source} & self._sources.chosen.keys()}
         notes = {"without the secrets in": secret, "WITH the private key in": keys - secret}
         self._notes[source] = "".join(
-            f", {note} {', '.join(sorted(map(self._relative, paths))[:5])}{', ...' * (len(paths) > 5)}"
+            f", {note} {', '.join(sorted(map(self._relative, paths))[:5])}{', ...' if len(paths) > 5 else ''}"
             for note, paths in notes.items()
             if paths
         )

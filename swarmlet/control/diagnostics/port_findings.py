@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.control.diagnostics.network_state import Published
+from swarmlet.util.plurals import counted
 
 UNPUBLISHED = "unpublished-port"
 """A fault of the cluster: the port does not reach the service's tasks."""
@@ -62,8 +63,8 @@ def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[p
         yield pb.NetworkFinding(
             severity=pb.FINDING_SEVERITY_NOTE,
             kind=UNPUBLISHED,
-            text=f"published ports do not reach all tasks, on {len(set(nodes))} node"
-            f"{'s' * (len(set(nodes)) > 1)}: a consequence of the broken paths between nodes",
+            text=f"published ports do not reach all tasks, on {counted(len(set(nodes)), 'node')}: "
+            "a consequence of the broken paths between nodes",
             advice="fix those first, and run the diagnosis again",
         )
 

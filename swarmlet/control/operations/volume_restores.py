@@ -353,7 +353,8 @@ def _hint(view: Tables, snapshots: Sequence[pb.BackupSnapshot], found: Sequence[
     if found:
         return f" that old; its oldest is of {found[0].time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
     removed = {s.service for s in snapshots if s.kind == DUMP and view.services.by_name(s.service) is None}
-    return f" (a dump of {', '.join(sorted(removed))} is found only once that service exists)" * bool(removed)
+    names = ", ".join(sorted(removed))
+    return f" (a dump of {names} is found only once that service exists)" if removed else ""
 
 
 def _plan(

@@ -33,6 +33,7 @@ from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.secret_variables import variable_value
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
+from swarmlet.util.plurals import plural
 
 if TYPE_CHECKING:
     from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
@@ -152,9 +153,8 @@ class Payloads(ControlBase):
                 routed = transaction.view.services.find("password_secret", name)
                 users += {service.spec.name for service in routed} - set(users)
             if users:
-                plural = "s" if len(users) > 1 else ""
                 raise InvalidArgument(
-                    f"{table.kind} '{name}' is in use by the following service{plural}: "
+                    f"{table.kind} '{name}' is in use by the following {plural(len(users), 'service')}: "
                     f"{', '.join(sorted(users))}"
                 )
             for version in versions:

@@ -63,6 +63,7 @@ from swarmlet.store.losses import loss_warnings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
+from swarmlet.util.plurals import plural
 
 ROLLBACK_PREVIOUS = "previous"
 ROLLBACK_REVISION = "revision"
@@ -436,8 +437,7 @@ def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
     for word, named in references.items():
         missing = [name for name, found in named if found is None or found.spec.name != name]
         if missing:
-            plural = "s" if len(missing) > 1 else ""
-            raise InvalidArgument(f"{word}{plural} not found: {', '.join(missing)}")
+            raise InvalidArgument(f"{plural(len(missing), word)} not found: {', '.join(missing)}")
     for reference in container.secrets:
         if reference.env and (secret := view.secrets.get(reference.secret_id)):
             variable_value(reference, secret.spec.data)

@@ -13,6 +13,7 @@ from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.routes.spec import password_secrets, route_name, wildcard_of
 from swarmlet.store.routes import all_routes, login_problem, route_for
 from swarmlet.store.tables import Tables
+from swarmlet.util.plurals import plural
 
 PASSWORD_SECRETS_MAX = 100
 """Every router gets all of them at every change."""
@@ -80,7 +81,7 @@ def option_warnings(spec: pb.ServiceSpec) -> Iterator[str]:
     keys = (key.lower() for key in (*spec.labels, *spec.task_template.container_spec.labels))
     if routes and (labels := [key for key in keys if key.startswith("traefik.")]):
         options = [name for key, name in _TRAEFIK_LABELS.items() if any(re.search(key, k) for k in labels)]
-        instead = f"the route option{'s' * (len(options) > 1)} {', '.join(options)}"
+        instead = f"the route {plural(len(options), 'option')} {', '.join(options)}"
         yield (
             f"the routes of {spec.name} ignore its traefik.* labels, so these protect nothing: "
             f"use {instead if options else 'route options such as basic-auth, forward-auth and allow'}"

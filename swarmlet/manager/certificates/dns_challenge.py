@@ -106,7 +106,7 @@ class DnsChallenges:
         await self._edit(certificate, lambda changed: _forget(changed, record))
 
     async def _await_servers(self, record: pb.ChallengeRecord, servers: Sequence[NameServer]) -> str:
-        """Returns what is still wrong after the timeout; empty once all servers that answer have it."""
+        """Waits until every name server that answers has the record. Returns the error of a timeout."""
         deadline = self._seconds() + PROPAGATION_SECONDS
         while True:
             answers = await asyncio.gather(*(self._provider.is_served(record, each) for each in servers))

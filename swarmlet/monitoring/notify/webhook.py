@@ -19,6 +19,7 @@ from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.monitoring.notify.tracker import shortened
 from swarmlet.monitoring.problems.detection import CRITICAL
+from swarmlet.util.plurals import counted
 from swarmlet.util.retry_after import parse_retry_after
 
 PROBLEMS_PER_POST_MAX: Final = 10
@@ -56,7 +57,7 @@ def payload(
     body = "\n".join(shortened(_describe_entry(entry), share) for entry in news)
     text = f"{body}\n{sender}"
     counts = Counter("resolved" if entry.is_resolved else "new" for entry in news)
-    summary = ", ".join(f"{n} {word} problem{'s' if n > 1 else ''}" for word, n in sorted(counts.items()))
+    summary = ", ".join(counted(n, f"{word} problem") for word, n in sorted(counts.items()))
     is_teams = (urlsplit(url).hostname or "").endswith(_TEAMS_DOMAINS)
     return {
         # Only for Teams: "attachments" means something else to Slack and Discord.

@@ -26,6 +26,7 @@ from swarmlet.raft.snapshot import Snapshot, SnapshotFile, SnapshotReader
 from swarmlet.raft.wal import Journal
 from swarmlet.store.store import Store
 from swarmlet.store.verify import dangling_references, violations
+from swarmlet.util.plurals import counted
 
 Level = Literal["ok", "note", "error"]
 
@@ -216,7 +217,7 @@ def _counts(store: Store) -> str:
     counts = {table.kind: len(table) for table in store.view.all_tables()}
     history = store.view.history
     counts |= {"revision": history.revision_count, "audit record": history.record_count}
-    return ", ".join(f"{count} {kind}{'s' * (count != 1)}" for kind, count in counts.items())
+    return ", ".join(counted(count, kind) for kind, count in counts.items())
 
 
 def _check_members(replayed: Replayed, membership: Membership, manager: Identity | None) -> Iterator[Finding]:

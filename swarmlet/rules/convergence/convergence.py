@@ -46,6 +46,7 @@ from swarmlet.rules.convergence.task_errors import (
 )
 from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
+from swarmlet.util.plurals import plural
 
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""
@@ -569,7 +570,7 @@ def failure_message(services: Sequence[GaveUp], see: str) -> str:
     names = [each.name for each in services]
     text = (
         f"{format_failures(together(pairs), at_least=len(services))}\n"
-        f"Gave up waiting for service{'s' * (len(names) > 1)} {', '.join(names)} after {services[0].after} "
+        f"Gave up waiting for {plural(len(names), 'service')} {', '.join(names)} after {services[0].after} "
         f"without progress (--wait-timeout). The cluster keeps trying: see `swarmlet {see}`"
     )
     if all(each.is_new for each in services):

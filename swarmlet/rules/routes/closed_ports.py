@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.util.plurals import plural
 
 
 def describe_closed(closed: pb.ClosedPorts) -> str:
     """Returns a text like "nothing accepts connections on port 8080 (the task listens on 80)"."""
-    ports = f"port{'s' * (len(closed.ports) > 1)} {', '.join(map(str, closed.ports))}"
+    ports = f"{plural(len(closed.ports), 'port')} {', '.join(map(str, closed.ports))}"
     suffixes = tuple(f":{port}" for port in closed.ports)
     # "[::]" matters only at a closed port, where it means IPv6 alone.
     shown = [each if each.endswith(suffixes) else each.removeprefix("[::]:") for each in closed.listening]

@@ -15,6 +15,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.requests import hostnames
 from swarmlet.transport.ttrpc.blocking import CallFailed
+from swarmlet.util.plurals import counted
 
 TIMEOUT_SECONDS = 300.0
 _HEADERS = {"Node": "NODE", "Network": "NETWORK", "Finding": "FINDING"}
@@ -49,11 +50,9 @@ def diagnose(client: Client, reference: str, *, as_json: bool, known_down: Colle
     if rows:
         write_rows(rows, _HEADERS)
         click.echo()
-    checked = (
-        f"{_counted(diagnosis.network_ids, 'network')} on {_counted(diagnosis.node_ids, 'node')} checked"
-    )
-    found = f"{problems} problem{'' if problems == 1 else 's'} found" if problems else "no problem found"
-    click.echo(f"{checked}: {found}")
+    networks, nodes = counted(len(diagnosis.network_ids), "network"), counted(len(diagnosis.node_ids), "node")
+    found = f"{counted(problems, 'problem')} found" if problems else "no problem found"
+    click.echo(f"{networks} on {nodes} checked: {found}")
     return not problems
 
 
@@ -101,7 +100,3 @@ def _shown(
             for each in sorted(reports, key=lambda report: hosts.get(report.node_id, ""))
         ],
     }
-
-
-def _counted(things: Sequence[str], name: str) -> str:
-    return f"{len(things)} {name}{'' if len(things) == 1 else 's'}"

@@ -21,6 +21,7 @@ from swarmlet.cli.wait.progress import Changes
 from swarmlet.cli.wait.timeout import INTERRUPTED
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.util.plurals import counted
 
 
 def remove_stacks(
@@ -130,7 +131,7 @@ def _wait_for_end(
             for response in responses:
                 _follow(left, response, services)
             if left and not responses:
-                count = f"{len(left)} task{'s' * (len(left) > 1)}"
+                count = counted(len(left), "task")
                 display.show("", f"Waiting for {count} to end", is_countdown=True)
                 nodes = _nodes(client)
             if left and time.monotonic() > deadline:

@@ -187,7 +187,7 @@ def _restore_volumes(
             warn([f"WARNING: volume {copy.name} of {copy.hostname} has no backup, and starts empty"])
     # A replacement of an interrupted run may still be under way.
     wait_until(
-        lambda: "a volume is still being moved" * any(map(is_moving, _lost_claims(client))),
+        lambda: "a volume is still being moved" if any(map(is_moving, _lost_claims(client))) else "",
         _MOVE_TIMEOUT_SECONDS,
     )
     skipped = {(name, SHARED) for spec in waiting for name in written_volumes(spec.task_template)}
