@@ -59,7 +59,7 @@ def table(found: Mapping[int, Mapping[str, float]]) -> Table:
         shown.add_column(heading)
     names = dict.fromkeys(name for metrics in found.values() for name in metrics)
     for name in names:
-        if name not in HIDDEN:
+        if name not in HIDDEN and not name.endswith(", all"):
             costs = {nodes: metrics[name] for nodes, metrics in found.items() if name in metrics}
             cells = (f"{costs[nodes]:.3g}" if nodes in costs else "" for nodes in found)
             shown.add_row(name, *cells, growth(costs))

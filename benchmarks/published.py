@@ -27,6 +27,8 @@ OVERLAY_SERVICES = 20
 IDLE_SECONDS = 10.0
 LATE_SECONDS_MAX = 0.050
 CREATORS = 8
+ELECTIONS = 9
+SETTLE_SECONDS = 2.0
 
 
 @dataclass(frozen=True)
@@ -157,12 +159,16 @@ def _judge_clock(leader: Leader, report: Report, what: str) -> None:
 
 async def _lead_anew(leader: Leader, report: Report, targets: Targets) -> None:
     leader.clock.taken()
-    used, began = process_time(), monotonic()
-    await leader.lead_anew()
-    # It counts from when nobody is connected.
-    await until(lambda: len(leader.dispatcher.sessions) > 0, look_seconds=0.01)
-    await until(lambda: _is_known_everywhere(leader.dispatcher), look_seconds=0.01)
-    took = monotonic() - began
-    report.figure("a new leader has told all nodes", took, unit="s", at_most=targets.told_seconds)
-    report.figure("a new leader has told all nodes, processor time", process_time() - used, unit="s")
+    times, processor_times = [], []
+    for _ in range(ELECTIONS):
+        used, began = process_time(), monotonic()
+        await leader.lead_anew()
+        # It counts from when nobody is connected.
+        await until(lambda: len(leader.dispatcher.sessions) > 0, look_seconds=0.01)
+        await until(lambda: _is_known_everywhere(leader.dispatcher), look_seconds=0.01)
+        times.append(monotonic() - began)
+        processor_times.append(process_time() - used)
+        await asyncio.sleep(SETTLE_SECONDS)
+    report.spread("a new leader has told all nodes", times, worst=targets.told_seconds)
+    report.spread("a new leader has told all nodes, processor time", processor_times)
     _judge_clock(leader, report, "a new leader has told all nodes")
