@@ -282,6 +282,21 @@ def test_services_wait_for_a_host_that_has_lost_its_power(client, writer, name):
     wait_for_rows(writer)
 
 
+def test_the_old_file_is_refused_after_the_stacks_removal_and_an_election(client, services, writer):
+    deploy = "stack deploy --detach=false --resolve-image never -c {}.yml s"
+    (client.directory / "old.yml").write_text(stack_file({**services, "path": ledger("path", "/srv/path")}))
+    client.swarmlet("stack rm --detach=false s")
+    leader = re.search(r"(host\d).* Leader", client.swarmlet("node ls"))[1]
+    client.sh(leader, "systemctl restart swarmlet")
+    until(lambda: client.swarmlet("node ls").count("Ready") == len(HOSTS), "all nodes are ready", pause=2)
+
+    output = client.swarmlet(deploy.format("old"), status=1)
+
+    assert "add the constraint node.hostname==host3" in output
+    client.swarmlet(deploy.format("s"))
+    wait_for_rows(writer)
+
+
 def test_every_database_has_all_its_rows_and_had_one_writer(client, writer, first_rows):
     acknowledged = set(writer.acknowledged)
     stored = postgres.Writer([client.machines.address("host1")]).query("select n from rows").split()
