@@ -53,7 +53,7 @@ def test_all_hosts_reboot_once_despite_an_interruption_and_the_others_serve_mean
             first = reboot_all(client, load, failures_by_turn, kill_at_reboot=2)
             second = reboot_all(client, load, failures_by_turn)
 
-        assert first.startswith(f"Pinned to {home}, and stopped until it is back: shop_db\n")
+        assert first.startswith(f"service shop_db stops, and waits for {home}, which has its data\n")
         assert f"{site.host(rebooted[0])}: was rebooted by the run that was interrupted" in second
         assert sorted(rebooted) == list(NODES) and f"{rebooted[-1]} Leader" in roles
         assert [each for turn in NODES for each in failures_by_turn[turn] if each[0] != turn] == []
