@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
@@ -17,8 +18,8 @@ SOURCE_LABEL = "io.swarmlet.compose.source"
 @dataclass(frozen=True)
 class Deployed:
     volumes: Set[str] = frozenset()
-    sources: Mapping[str, bool] = field(default_factory=dict)
-    """The values of SOURCE_LABEL on the configs that services use, and whether those have any file."""
+    sources: Mapping[str, Callable[[], bool]] = field(default_factory=dict)
+    """The values of SOURCE_LABEL on the configs that services use, each with a check for any file in them."""
     folders: Mapping[str, pb.ProjectFolder] = field(default_factory=dict)
     """The volumes that have got files of the project; true is what holds for any copy."""
     unnamed: Mapping[tuple[str, str], str] = field(default_factory=dict)
@@ -33,16 +34,15 @@ def find_deployed(
     volumes: Sequence[pb.Volume],
     nodes: Sequence[pb.Node],
     feature_level: int,
+    read_config: Callable[[str], bytes],
 ) -> Deployed:
-    """`services` and `configs` are the project's."""
+    """`services` and `configs` are the project's. Listed configs lack their data: `read_config` gets it."""
     containers = [service.spec.task_template.container_spec for service in services]
-    used = {reference.config_id for container in containers for reference in container.configs}
-    sources: dict[str, bool] = {}
-    for spec in (
-        config.spec for config in configs if config.id in used and SOURCE_LABEL in config.spec.labels
-    ):
-        has_files = not spec.name.endswith(".tgz.1of1") or has_packed_files(spec.data)
-        sources[spec.labels[SOURCE_LABEL]] = has_files or sources.get(spec.labels[SOURCE_LABEL], False)
+    source_of = {config.id: config.spec.labels.get(SOURCE_LABEL) for config in configs}
+    references: dict[str, list[pb.ConfigReference]] = {}
+    for reference in (reference for container in containers for reference in container.configs):
+        if source := source_of.get(reference.config_id):
+            references.setdefault(source, []).append(reference)
     folders = {name: pb.ProjectFolder() for container in containers for name in folder_names(container)}
     for copy in (copy for node in nodes for copy in node.description.volumes.folders):
         folders.setdefault(copy.name, pb.ProjectFolder()).MergeFrom(copy)
@@ -51,7 +51,7 @@ def find_deployed(
             *(volume.name for volume in volumes),
             *(m.source for each in containers for m in each.mounts),
         },
-        sources=sources,
+        sources={source: partial(_has_files, each, read_config) for source, each in references.items()},
         folders=folders,
         unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
         obstacle=_obstacle(nodes, feature_level),
@@ -70,6 +70,13 @@ def conflict_warnings(specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node])
                     f"written there too: {', '.join(copy.conflicts)}. For the project's version, remove the "
                     f'file in a task, and run "swarmlet service restart {users[copy.name]}"'
                 )
+
+
+def _has_files(references: Sequence[pb.ConfigReference], read_config: Callable[[str], bytes]) -> bool:
+    # Only an archive in one part can be an empty folder.
+    if any(each.file.archive_part != 1 for each in references):
+        return True
+    return any(has_packed_files(read_config(each.config_id)) for each in references)
 
 
 def _obstacle(nodes: Sequence[pb.Node], feature_level: int) -> str:

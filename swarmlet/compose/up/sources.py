@@ -87,9 +87,10 @@ class Sources:
 
     def was_sent(self, path: Path) -> bool:
         """Whether the swarm has files that were sent from that path."""
+        if has_files := self._deployed.sources.get(self.relative(path)):
+            return has_files()
         folder = self._deployed.folders.get(self.volume_name(path))
-        has_laid = folder is not None and folder.has_files and self.kinds[path] is Kind.FOLDER
-        return self._deployed.sources.get(self.relative(path), has_laid)
+        return folder is not None and folder.has_files and self.kinds[path] is Kind.FOLDER
 
     def _read_choices(self, mounted: set[Path]) -> dict[Path, Kind]:
         project, chosen = self._application.project, dict[Path, Kind]()

@@ -57,7 +57,10 @@ def deploy_project(
         volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
         configs, nodes = client.find(pb.Config, stack_filter(origin.name)), client.find(pb.Node)
         level = client.get(pb.Cluster, None).feature_level
-        translation = translate(application, find_deployed(services, configs, volumes, nodes, level))
+        deployed = find_deployed(
+            services, configs, volumes, nodes, level, lambda config: client.get(pb.Config, config).spec.data
+        )
+        translation = translate(application, deployed)
     finally:
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack

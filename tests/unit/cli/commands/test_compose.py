@@ -50,6 +50,23 @@ def test_data_folder_stays_a_volume_when_it_is_filled_here(shop):
     assert shop.versions() == before
 
 
+@pytest.mark.parametrize("folder", ["certs", "long" * 20], ids=["short name", "long name"])
+@pytest.mark.parametrize("files", [[], [".gitkeep"]], ids=["missing", "empty"])
+def test_folder_without_files_is_refused_only_after_it_was_deployed_with_some(cluster, folder, files):
+    text = f"{{name: shop, services: {{web: {{image: web, volumes: ['./{folder}:/certs:ro']}}}}}}"
+    write(Path(), {"compose.yaml": text, **{f"{folder}/{name}": "" for name in files}})
+    assert cluster.run("compose", "up").exit_code == 0
+
+    again = cluster.run("compose", "up")
+    assert again.exit_code == 0, again.output
+
+    write(Path(), {f"{folder}/site.crt": "certificate"})
+    assert cluster.run("compose", "up").exit_code == 0
+    Path(folder, "site.crt").unlink()
+
+    assert "was deployed with files, and is empty here" in cluster.run("compose", "up").stderr
+
+
 def test_folder_that_cannot_be_sent_changes_nothing(shop):
     before = shop.versions()
     Path("site/link").symlink_to("/etc")

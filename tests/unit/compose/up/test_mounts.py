@@ -32,9 +32,9 @@ def deployed_by(translation):
     services = [pb.Service(spec=spec) for spec in stack.services.values()]
     for reference in (r for each in services for r in each.spec.task_template.container_spec.configs):
         reference.config_id = reference.config_name
-    return find_deployed(
-        services, [pb.Config(id=c.name, spec=c) for c in stack.configs], [], [node], FEATURE_LEVEL
-    )
+    listed = [pb.Config(id=c.name, spec=pb.ConfigSpec(name=c.name, labels=c.labels)) for c in stack.configs]
+    data = {config.name: config.data for config in stack.configs}
+    return find_deployed(services, listed, [], [node], FEATURE_LEVEL, data.get)
 
 
 def volumes_of(translation, key="web"):
@@ -150,7 +150,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
         (
             "./d:/d",
             {"d/dump.rdb": ""},
-            {"deployed": Deployed(sources={"d": True})},
+            {"deployed": Deployed(sources={"d": lambda: True})},
             "1 file, sent with the service, into",
         ),
         ("./d:/d:ro", {}, {}, "an empty folder, since it does not exist here"),
