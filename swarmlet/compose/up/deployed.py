@@ -38,10 +38,11 @@ def find_deployed(
 ) -> Deployed:
     """`services` and `configs` are the project's. Listed configs lack their data: `read_config` gets it."""
     containers = [service.spec.task_template.container_spec for service in services]
-    source_of = {config.id: config.spec.labels.get(SOURCE_LABEL) for config in configs}
+    # By name: after a rollback, a service uses an earlier version than the listed one.
+    source_of = {config.spec.name: config.spec.labels.get(SOURCE_LABEL) for config in configs}
     references: dict[str, list[pb.ConfigReference]] = {}
     for reference in (reference for container in containers for reference in container.configs):
-        if source := source_of.get(reference.config_id):
+        if source := source_of.get(reference.config_name):
             references.setdefault(source, []).append(reference)
     folders = {name: pb.ProjectFolder() for container in containers for name in folder_names(container)}
     for copy in (copy for node in nodes for copy in node.description.volumes.folders):

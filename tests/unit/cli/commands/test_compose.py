@@ -67,6 +67,17 @@ def test_folder_without_files_is_refused_only_after_it_was_deployed_with_some(cl
     assert "was deployed with files, and is empty here" in cluster.run("compose", "up").stderr
 
 
+def test_checkout_without_the_files_is_refused_after_a_rollback(shop):
+    Path("site/index.html").write_text("two")
+    assert shop.run("compose", "up").exit_code == 0
+    assert shop.run("service", "rollback", "--detach", "shop_web").exit_code == 0
+    Path("site/index.html").unlink()
+    before = shop.versions()
+
+    assert "./site was deployed with files, and is empty here" in shop.run("compose", "up").stderr
+    assert shop.versions() == before
+
+
 def test_folder_that_cannot_be_sent_changes_nothing(shop):
     before = shop.versions()
     Path("site/link").symlink_to("/etc")
