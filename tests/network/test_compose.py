@@ -126,7 +126,7 @@ DAILY = """
 name: daily
 x-quick: &quick {image: "base:1", stop_grace_period: 1s, command: busybox sleep 3600}
 services:
-  db: {<<: *quick, volumes: ["./data:/data"]}
+  db: {<<: *quick, volumes: ["./data:/data", "cache:/cache"]}
   migrate:
     <<: *quick
     command: busybox true
@@ -135,6 +135,7 @@ services:
     <<: *quick
     volumes: ["./site:/site"]
     depends_on: {migrate: {condition: service_completed_successfully}}
+volumes: {cache: }
 """
 
 
@@ -173,7 +174,9 @@ def test_a_projects_daily_work(lab, tmp_path):
     compose("start")
     assert data() == ("row\nmore", "upload\none")
 
-    assert "Keeping volumes daily_dir-data, daily_dir-site" in compose("down")
+    assert "Keeping volumes daily_cache, daily_dir-data, daily_dir-site" in compose("down")
     compose("up", "--pull", "never")
     compose("down", "--volumes", "--allow-data-loss")
-    lab.until(lambda: "daily_" not in lab.swarmlet("volume", "ls"), "no volume left")
+    lab.until(lambda: "daily_cache" not in lab.swarmlet("volume", "ls"), "the named volume is gone")
+    compose("up", "--pull", "never")
+    assert data() == ("row\nmore", "upload\ntwo")
