@@ -233,7 +233,7 @@ def test_volume_is_imported_and_exported_through_any_manager(shop, tmp_path):
 @pytest.mark.parametrize("victim", ["source", "target", "leader", "nobody, but it is cancelled"])
 def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
     lab = shop.lab
-    ballast = "[ -e /data/ballast ] || busybox yes | busybox head -c 600000000 >/data/ballast"
+    ballast = "[ -e /data/ballast ] || busybox dd if=/dev/urandom of=/data/ballast bs=1M count=600"
     lab.swarmlet("service", "exec", "shop_db", "busybox", "sh", "-c", ballast)
     if shop.home() == lab.leader():
         lab.swarmlet("volume", "move", "shop_data", shop.free_node(), timeout=300)
