@@ -115,6 +115,7 @@ class Agent:
         self.report_copy = self._readiness.report_copy
         self._meter = UsageMeter(self._worker)
         self._history = UsageHistory(self._worker)
+        self._ending_calls = TaskSet()
         self._description = pb.NodeDescription()
         self._describe_again = asyncio.Event()
         self._tables = self._tables_to_load = tables
@@ -157,6 +158,7 @@ class Agent:
         finally:
             self._running = None
             await background.cancel()
+            await asyncio.gather(*self._ending_calls.tasks, return_exceptions=True)
             await self._readiness.close()
             await self._worker.stop()
 
@@ -316,7 +318,8 @@ class Agent:
         examinations = NetworkDiagnostics(
             self._link, self._network, self._worker, now=self._now, address=self._known_address
         )
-        calls = RequestHandler(self._node_id, self._link, self._runtime, self._worker, self._history)
+        earlier = tuple(self._ending_calls.tasks)
+        calls = RequestHandler(self._node_id, self._link, self._runtime, self._worker, self._history, earlier)
         confirming = TaskSet()
         parts = pb.Assignments()
         try:
@@ -343,10 +346,11 @@ class Agent:
                     case "session":
                         self._take_session_info(message.session)
         finally:
+            # Not awaited: removing half a copy of a volume may take longer than a node may be silent.
+            self._ending_calls.begin(calls.close())
             await confirming.cancel()
             await publisher.close()
             await examinations.close()
-            await calls.close()
 
     async def _save_tables(self) -> None:
         """Saves new endpoint tables, and the last one also when it is cancelled."""

@@ -6,7 +6,7 @@ Made by the agent for each session. Every call has a stream of its own, and ends
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import aclosing
 from dataclasses import dataclass, field
 
@@ -48,13 +48,21 @@ class _Work:
 
 class RequestHandler:
     def __init__(
-        self, node_id: str, link: ManagerLink, runtime: Runtime, worker: Worker, history: UsageHistory
+        self,
+        node_id: str,
+        link: ManagerLink,
+        runtime: Runtime,
+        worker: Worker,
+        history: UsageHistory,
+        earlier: Collection[asyncio.Task[None]],
     ) -> None:
+        """`earlier` end the calls of former sessions. New calls, which may repeat those, wait for them."""
         self._node_id = node_id
         self._link = link
         self._runtime = runtime
         self._worker = worker
         self._history = history
+        self._earlier = earlier
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._closing = TaskSet()
 
@@ -99,6 +107,8 @@ class RequestHandler:
         try:
             if len(self._under_way) > AT_ONCE_MAX:
                 raise Unavailable("too many calls at once")
+            if self._earlier:
+                await asyncio.wait(self._earlier)
             async with aclosing(self._responses_of(work)) as responses:
                 async for response in responses:
                     response.call_id = work.call.id

@@ -14,6 +14,7 @@ from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, NotLeader, Unavailable
 from swarmlet.network.table import EndpointTable
+from swarmlet.util.task_set import run_to_completion
 from tests.builders import a_service, a_task
 from tests.sim.clock import run_virtually
 from tests.simulated import Behaviour, NoProxy, SimulatedRuntime
@@ -652,6 +653,37 @@ async def test_single_writer_waits_for_the_stopping_task_of_another_slot(tmp_pat
         manager.assign(old, new)
 
         await manager.until(lambda: "waiting" in manager.statuses.get(new.id, pb.TaskStatus()).message)
+
+
+def test_clean_up_of_an_interrupted_call_delays_later_calls_and_the_stop_but_no_session(tmp_path):
+    steps = []
+
+    class SlowDisk(SimulatedRuntime):
+        async def volume_call(self, call, inputs):
+            steps.append(f"{call.name} begun")
+            try:
+                yield pb.VolumeAnswer()
+                await anext(inputs)
+            finally:
+                await run_to_completion(asyncio.sleep(5))
+                steps.append(f"{call.name} removed")
+
+    def copy(name):
+        return pb.ManagerMessage(call=pb.AgentCall(id=name, volume=pb.VolumeCall(name=name)))
+
+    async def story():
+        manager = FakeManager()
+        async with an_agent(manager, SlowDisk("h"), tmp_path):
+            manager.say(copy("first"))
+            await manager.until(lambda: len(manager.answers) == 1)
+            manager.hang_up()
+            await manager.until(lambda: len(manager.hellos) == 2)
+            steps.append("new session")
+            manager.say(copy("second"))
+            await manager.until(lambda: len(manager.answers) == 2)
+        assert steps == ["first begun", "new session", "first removed", "second begun", "second removed"]
+
+    run_virtually(story)
 
 
 async def _never(_task_id: str) -> None:
