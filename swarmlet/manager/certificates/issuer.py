@@ -475,9 +475,10 @@ def _has_attempt(certificate: pb.Certificate) -> bool:
 
 
 def _new_account() -> pb.ACMEAccount:
-    from josepy.b64 import b64encode
-    from josepy.jwk import JWK
+    # From the package, whose import other threads wait for. With `from josepy.jwk import ...` they run
+    # into its import cycles, which leaves it broken until the daemon restarts.
+    from josepy import b64, jwk
 
     key_pem, _ = new_key_and_csr()
-    thumbprint = b64encode(JWK.load(key_pem).thumbprint())
+    thumbprint = b64.b64encode(jwk.JWK.load(key_pem).thumbprint())
     return pb.ACMEAccount(key_pem=key_pem, thumbprint=thumbprint.decode())
