@@ -83,14 +83,17 @@ def deploy_project(
     plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
-    for line in _news(plan, translation.mounts, is_complete=given["dry_run"]):
+    for line in _news(plan, translation.mounts, deployed.obstacle, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn(map(one_line, conflict_warnings(list(stack.services.values()), client.find(pb.Node))))
 
 
-def _news(plan: Plan, mounts: Sequence[str], *, is_complete: bool) -> Iterator[str]:
-    """Yields the lines of the mounts that change, or else of all; and the ports that nodes open."""
+def _news(plan: Plan, mounts: Sequence[str], obstacle: str, *, is_complete: bool) -> Iterator[str]:
+    """Yields the lines of the mounts that change, or else of all; and the ports that nodes open.
+
+    A folder that loses what tasks write, because of `obstacle`, is named every time.
+    """
 
     def at(spec: pb.ServiceSpec, target: str) -> list[object]:
         container = spec.task_template.container_spec
@@ -102,8 +105,9 @@ def _news(plan: Plan, mounts: Sequence[str], *, is_complete: bool) -> Iterator[s
         old, spec = before.task_template.container_spec, change.requested
         targets = {*(each.target for each in old.mounts), *(each.file.name for each in old.configs)}
         same = [f" {target}: " for target in targets if at(before, target) == at(spec, target)]
-        own = (line for line in mounts if line.startswith(f"{change.key}: "))
-        yield from (f"Mount of {line}" for line in own if not any(text in line for text in same))
+        for line in (each for each in mounts if each.startswith(f"{change.key}: ")):
+            if (obstacle and obstacle in line) or not any(text in line for text in same):
+                yield f"Mount of {line}"
         if ports := ingress_ports(spec.endpoint_spec.ports):
             yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
 
