@@ -115,7 +115,7 @@ def test_a_project_goes_live_is_changed_rolled_back_and_removed_with_its_data_ke
     for slot in ("web.1", "web.2"):
         assert inside(slot, "busybox cat /etc/app.conf; busybox wc -c </app/big") == f"first{len(big)}"
 
-    assert "Keeping volumes shop_cache, shop_dir-data" in compose("down")
+    assert "Keeping volumes shop_cache, shop_dir-app, shop_dir-data" in compose("down")
     lab.until(lambda: not list(lab.directory.glob("**/worker/processes/mounts/*")), "no files left")
     compose("up", "--pull", "never", "db")
 

@@ -42,7 +42,7 @@ def test_written_volumes_are_kept_within_a_limit_and_can_be_read_and_removed(lab
         "service", "exec", "loose", "sh", "-c", "busybox yes | busybox head -c 99999 >/var/lib/db/big"
     )
     for _ in range(5):
-        lab.swarmlet("service", "restart", "loose")
+        lab.swarmlet("service", "restart", "--allow-data-loss", "loose")
 
     lab.swarmlet("service", "scale", "loose=0")
 
