@@ -29,6 +29,8 @@ BOOTED_FILE = "/run/lab-host"
 """Names the host's directory, once the host has made its mounts. No command is run there before."""
 SYSTEM_DIRECTORIES = ("/boot", "/etc", "/opt", "/srv", "/usr", "/var/lib")
 """A host on the machine's own disk can only read these."""
+_ENGINE_DIRECTORIES = ("/etc/docker", "/var/lib/docker")
+"""Each host has its own. Docker's overlay networks write to the second, whatever the data root is."""
 SERVICE_TIMEOUT_SECONDS = 60.0
 """How long a service may take until its socket answers."""
 _POLL_SECONDS = 0.02
@@ -184,12 +186,14 @@ def make_mounts(directory: Path, shares_disk: bool) -> None:
     mounts.unmount("/run/cgroup")
     Path("/run/cgroup").rmdir()
     if shares_disk:
-        Path("/etc/docker").mkdir(exist_ok=True)
+        for own in _ENGINE_DIRECTORIES:
+            Path(own).mkdir(exist_ok=True)
         for system in filter(os.path.isdir, SYSTEM_DIRECTORIES):
             mounts.set_read_only(system, True)
         if any(map(directory.resolve().parent.is_relative_to, SYSTEM_DIRECTORIES)):
             mounts.set_read_only(directory.parent, False)
-        mounts.mount("tmpfs", "/etc/docker", "mode=755")
+        for own in _ENGINE_DIRECTORIES:
+            mounts.mount("tmpfs", own, "mode=755")
         for plugins in (directory / "plugins", Path("/etc/docker/plugins")):
             plugins.mkdir(exist_ok=True)
         mounts.bind(str(directory / "plugins"), "/etc/docker/plugins")

@@ -119,3 +119,12 @@ def test_a_lab_with_two_nodes_at_one_address_is_refused(tmp_path):
 
     with pytest.raises(FailedPrecondition, match="one address"):
         layout.load(tmp_path)
+
+
+@pytest.mark.root
+def test_a_host_has_its_own_directory_for_dockers_overlay_networks(tmp_path):
+    with host_in(tmp_path) as first:
+        script = "test -w /var/lib/docker && stat -c %d /var/lib/docker"
+        device = subprocess.check_output(hosts.inside(first, tmp_path / "node1", ["sh", "-c", script]))
+
+    assert int(device) != Path("/var/lib/docker").stat().st_dev
