@@ -44,6 +44,7 @@ T = TypeVar("T")
 
 STOP_TIMEOUT_SECONDS = 120.0
 UP_TIMEOUT_SECONDS = 60.0
+"""For each step in making a lab: all nodes start at once, and may have to compile their code first."""
 READY_TIMEOUT_SECONDS = 20.0
 VIEW_TIMEOUT_SECONDS = 1.5
 """How long one manager may take to answer."""
@@ -285,7 +286,7 @@ class Lab:
         async with NodeClient(first.socket) as client:
             request = pb.SwarmInitRequest(advertise_addr=first.cluster_address)
             made = await self._with_log(
-                first, result_or_raise(client.local.Init(request, timeout=READY_TIMEOUT_SECONDS))
+                first, result_or_raise(client.local.Init(request, timeout=UP_TIMEOUT_SECONDS))
             )
         first.node_id = made.node_id
         self.layout.save()
@@ -293,7 +294,7 @@ class Lab:
             for node in others:
                 token = made.manager_join_token if node.role == "manager" else made.worker_join_token
                 joins.create_task(self._join(node, started[node.name], token, made.join_address))
-        await self.wait_ready(node.name for node in nodes)
+        await self.wait_ready((node.name for node in nodes), timeout=UP_TIMEOUT_SECONDS)
 
     # ---- inside ----------------------------------------------------------
 
@@ -331,7 +332,7 @@ class Lab:
             request = pb.SwarmJoinRequest(
                 token=token, remote_address=address, advertise_addr=node.cluster_address
             )
-            call = result_or_raise(client.local.Join(request, timeout=READY_TIMEOUT_SECONDS))
+            call = result_or_raise(client.local.Join(request, timeout=UP_TIMEOUT_SECONDS))
             node.node_id = (await self._with_log(node, call)).node_id
         self.layout.save()
 
@@ -418,11 +419,7 @@ async def up(
             layout.save()
             lab = Lab(layout)
             try:
-                async with asyncio.timeout(UP_TIMEOUT_SECONDS):
-                    await lab.form_swarm()
-            except TimeoutError:
-                clear(directory)
-                raise Unavailable(f"the lab is not ready after {UP_TIMEOUT_SECONDS:.0f} s") from None
+                await lab.form_swarm()
             except BaseException as error:
                 clear(directory)
                 raise _first(error) from error

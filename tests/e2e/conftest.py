@@ -181,7 +181,7 @@ def running_lab(*options: str, runtime: str = "process") -> Iterator[Commands]:
     commands = Commands(parent / "lab")
     lab_logs.running.add(commands.directory)
     try:
-        commands.lab("up", "--runtime", runtime, *options)
+        commands.swarmlet("lab", "up", "--runtime", runtime, *options, timeout=2 * COMMAND_TIMEOUT_SECONDS)
         commands.use_live_manager()
         yield commands
     finally:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.delegation import ran
 from swarmlet.lab import cluster, layout, partitions, processes
 from tests.e2e.conftest import Commands, running_lab
@@ -276,3 +277,12 @@ def test_a_daemon_that_ended_by_itself_shows_as_killed(lab: Commands) -> None:
     lab.until(lambda: lab.status()["manager3"]["state"] == "killed", "the node gone")
     assert not node.socket.exists()
     assert json.loads(lab.lab("status", "--format", "json"))["nodes"][2]["name"] == "manager3"
+
+
+async def test_a_node_that_starts_too_slowly_is_named_and_nothing_is_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(cluster, "UP_TIMEOUT_SECONDS", 0.001)
+
+    with pytest.raises(SwarmletError, match=r"^manager1: "):
+        await cluster.up(tmp_path / "lab", managers=1, workers=0, runtime="process")
+
+    assert cluster.traces(tmp_path / "lab") == []

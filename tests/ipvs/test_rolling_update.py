@@ -33,8 +33,7 @@ async def lab(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lab]:
         image = root_file_system()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))
-    for name in ("UP_TIMEOUT_SECONDS", "READY_TIMEOUT_SECONDS"):
-        monkeypatch.setattr(cluster, name, SLOW_SECONDS)
+    monkeypatch.setattr(cluster, "UP_TIMEOUT_SECONDS", SLOW_SECONDS)
     with tempfile.TemporaryDirectory() as parent:
         directory, file = Path(parent, "lab"), Path(parent, "image.tar")
         made = await cluster.up(directory, managers=1, workers=1, runtime="docker", hosts=True)
