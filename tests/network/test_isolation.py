@@ -18,6 +18,7 @@ from dnslib import RCODE, RR, A, DNSRecord
 
 from swarmlet.api import networks
 from swarmlet.lab import cluster
+from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from tests.e2e.conftest import Commands, running_hosts
 
@@ -277,7 +278,9 @@ def test_tasks_that_an_earlier_version_started_are_isolated_too(site: Site) -> N
     records = json.loads(file.read_text())
     joined = [{**each, "asks_others": True} for each in records["joined"]]
     file.write_text(json.dumps({"networks": records["networks"], "joined": joined}))
-    run_in(site.inside("b"), "nft", "delete", "table", "ip", "swarmlet_isolation")
+    with closing(Namespace(site.inside("b"))) as inside:
+        # With its copy: the daemon may have been killed while it rewrote the table.
+        inside.call(lambda: Nft().remove("ip swarmlet_isolation"))
     assert connects(site.neighbour(), site.address("b"), ADMIN)
 
     site.commands.lab("start", WORKER)

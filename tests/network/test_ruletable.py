@@ -207,6 +207,9 @@ def test_a_copy_stands_in_while_a_table_is_written_anew() -> None:
         nft.run("add table ip example_copy")
         nft.remove("ip example")
         assert nft.tables() == set()
+        nft.run("add table ip example_copy")
+        nft.rewrite("ip example", numbered(3))
+        assert nft.tables() == {"example"}
 
     namespaces.scratch(work)
 

@@ -101,10 +101,11 @@ class Nft:
         old nor the new rules, so a copy of the new ones stands in. Returns the number of transactions. Raises
         BalancerFailed.
         """
-        if self.listed(f"list table {table}", elements=False) is None:
+        copy = _copy_of(table)
+        # A killed process may have left the copy, whose rules would stay in force.
+        if all(self.listed(f"list table {each}", elements=False) is None for each in (table, copy)):
             self.run(f"add table {table}\n{commands}")
             return 1
-        copy = _copy_of(table)
         self.run(_in_place(copy, commands.replace(f" {table} ", f" {copy} ")))
         try:
             self.run(_in_place(table, commands))
