@@ -339,3 +339,41 @@ def test_node_that_dies_during_a_dump_leaves_no_snapshot(site):
     site.lab.until(lambda: site.lab.tasks("lost"), "the service runs again", timeout=120)
     site.back_up("lost")
     assert len(site.saved("/lost.dump")) == 5_000_000
+
+
+@pytest.mark.slow
+def test_dumps_follow_their_volume_when_the_service_is_renamed(site):
+    lab = site.lab
+
+    def deploy(name, volume="renamed"):
+        if former := lab.swarmlet("service", "ls", "-q").split():
+            lab.swarmlet("service", "rm", *former)
+        commands = ("--backup-command", f"echo rows of {name}", "--backup-restore-command", "cat >/data/rows")
+        mount = ("--mount", f"type=volume,source={volume},target=/data")
+        program = ("--stop-signal", "KILL", "--entrypoint", "sleep", restic.IMAGE, "3600")
+        lab.create(name, "--no-resolve-image", *YEARLY, *commands, *mount, *program)
+
+    def restored(name):
+        lab.swarmlet("volume", "restore", "renamed", timeout=300)
+        return lab.swarmlet("service", "exec", name, "cat", "/data/rows").strip()
+
+    deploy("first")
+    site.back_up("first")
+    deploy("second")
+    lab.swarmlet("backup", "verify", "second", timeout=300)
+    assert restored("second") == "rows of first"
+
+    site.back_up("second")
+    deploy("first")
+    assert restored("first") == "rows of second"
+
+    deploy("third", "unrelated")
+    assert "has no backup" in lab.swarmlet("volume", "restore", "unrelated", fails=True)
+
+    # Retention counts a service's dumps together, also those with other tags.
+    deploy("first", "unrelated")
+    site.back_up("first")
+    site.back_up("first")
+    site.wait_until_idle()
+    assert [row["Volume"] for row in lab.rows("backup", "ls", "first")] == ["unrelated"] * 2
+    assert len(site.snapshots("second")) == 1

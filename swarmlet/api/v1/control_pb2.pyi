@@ -2061,6 +2061,7 @@ class BackupSnapshot(_message.Message):
     """"volume", "dump" or "state"."""
     service: _builtins.str
     volume: _builtins.str
+    """Of a dump: all that its service wrote to, joined by "+"; empty before release 0.4."""
     replica: _builtins.int
     """As in VolumeClaimSpec."""
     node: _builtins.str

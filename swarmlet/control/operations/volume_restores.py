@@ -327,8 +327,8 @@ def _choose_snapshot(
 ) -> pb.BackupSnapshot:
     """Returns the newest one of the volume's files, or of a dump of a service that writes to it."""
     found = [s for s in snapshots if s.kind == VOLUME and VolumeKey(s.volume, s.replica or SHARED) == key]
-    writers = {service.spec.name for service in view.services if key in written_keys(service)}
-    dumps = [each for each in snapshots if each.kind == DUMP and each.service in writers]
+    writers = _writers(view, key)
+    dumps = [each for each in snapshots if any(is_dump_of(view, each, service) for service in writers)]
     saver = view.services.by_name(found[-1].service) if found else None
     # A dump says nothing of a shared volume whose files another service backs up.
     if saver is None or dump_command(saver.spec.backup):
@@ -362,11 +362,14 @@ def _plan(
 ) -> _Plan:
     service, keys = view.services.by_name(snapshot.service), [key]
     if snapshot.kind == DUMP:
-        assert service is not None
+        service = service or next((s for s in _writers(view, key) if is_dump_of(view, snapshot, s)), None)
+        if service is None:
+            raise NotFound(f"service {snapshot.service} was removed: deploy it, so that it can load its dump")
+        name = service.spec.name
         if not restore_command(service.spec.backup):
             raise FailedPrecondition(
-                f"the backup is a dump, and service {snapshot.service} has no command that loads it: set one "
-                f'with "swarmlet service update --backup-restore-command COMMAND {snapshot.service}", or '
+                f"the backup is a dump, and service {name} has no command that loads it: set one "
+                f'with "swarmlet service update --backup-restore-command COMMAND {name}", or '
                 f'get it as a file with "swarmlet backup export {snapshot.service}"'
             )
         shared = {each for other in view.services if other.id != service.id for each in written_keys(other)}
@@ -405,6 +408,25 @@ def written_keys(service: pb.Service) -> list[VolumeKey]:
         m for m in local_mounts(template) if not (m.read_only or is_folder(m))
     )
     return volume_keys(task, template.placement)
+
+
+def _writers(view: Tables, key: VolumeKey) -> list[pb.Service]:
+    return [service for service in view.services if key in written_keys(service)]
+
+
+def dumped_volumes(service: pb.Service) -> str:
+    """Returns the names of the service's volumes, as its dumps record them."""
+    return "+".join(sorted(key.name for key in written_keys(service)))
+
+
+def is_dump_of(view: Tables, snapshot: pb.BackupSnapshot, service: pb.Service) -> bool:
+    """Whether the service has made this dump, or took over all volumes of the removed one that did."""
+    if snapshot.kind != DUMP:
+        return False
+    if maker := view.services.by_name(snapshot.service):
+        return maker.id == service.id
+    makes_dumps = bool(dump_command(service.spec.backup))
+    return makes_dumps and bool(snapshot.volume) and snapshot.volume == dumped_volumes(service)
 
 
 def _choose_node(view: Tables, key: VolumeKey) -> pb.Node:

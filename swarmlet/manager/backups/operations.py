@@ -15,7 +15,7 @@ from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.control.agents import TransientError
 from swarmlet.control.operations.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
-from swarmlet.control.operations.volume_restores import Restores, written_keys
+from swarmlet.control.operations.volume_restores import Restores, dumped_volumes, is_dump_of, written_keys
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
@@ -25,6 +25,7 @@ from swarmlet.rules.backups.jobs import DEFAULT_RETENTION
 from swarmlet.rules.volumes import VolumeKey, volume_keys
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.store import Store
+from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
 
 StateSource = Callable[[str], Awaitable[bytes]]
@@ -85,7 +86,6 @@ class Operations:
         """Restores the service's newest dump, or the newest backup of each of its volumes, into scratch."""
         name, policy = service.spec.name, service.spec.backup
         listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
-        snapshots = [each for each in listed if each.service == name]
         copies = copies_of(self._view, service, self._now())
         if dump_command(policy):
             copies = [copy for copy in copies if copy.key in written_keys(service)][:1]
@@ -95,7 +95,9 @@ class Operations:
             raise FailedPrecondition(f"{name} has no named local volume that its dump could be loaded into")
         size_bytes = 0
         for copy in copies:
-            snapshot = layout.newest((each for each in snapshots if _is_of(each, copy, policy)), None)
+            snapshot = layout.newest(
+                (each for each in listed if _is_of(self._view, each, copy, service)), None
+            )
             if snapshot is None:
                 raise FailedPrecondition(
                     f'volume {copy.key.name} has no backup yet: run "swarmlet backup now {name}"'
@@ -156,6 +158,9 @@ class Operations:
     async def prune(self) -> Outcome:
         keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
         options = [f"--keep-{field.name}={count}" for field, count in keep]
+        # A service's dumps are one series, whichever volumes their tags name. The path has its name.
+        dumps = ["--tag", layout.DUMP, *self._own_snapshots("host,paths")]
+        await self._run(["forget", "--quiet", *dumps, *options])
         await self._run(["forget", "--quiet", "--prune", *self._own_snapshots(), *options])
         return Outcome()
 
@@ -192,7 +197,7 @@ class Operations:
         pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
         try:
             size_bytes = await self._save(
-                layout.tags(layout.DUMP, service=name),
+                layout.tags(layout.DUMP, service=name, volumes=dumped_volumes(service)),
                 frames.backup_arguments(layout.dump_path(name)),
                 node_id=task.node_id,
                 inputs=lambda: [pipe],
@@ -216,12 +221,12 @@ class Operations:
                 await self._run(["tag", "--set", "incomplete", snapshot_id])
             raise
 
-    def _own_snapshots(self) -> list[str]:
+    def _own_snapshots(self, group_by: str = "host,paths,tags") -> list[str]:
         """Returns restic's flags that group this swarm's snapshots.
 
         Without a fixed host, restic would find no earlier snapshot, and read every file again.
         """
-        return ["--host", require_cluster(self._view).id, "--group-by", "host,paths,tags"]
+        return ["--host", require_cluster(self._view).id, "--group-by", group_by]
 
     async def _run(
         self,
@@ -250,10 +255,11 @@ class Operations:
         return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
 
 
-def _is_of(snapshot: pb.BackupSnapshot, copy: VolumeCopy, policy: pb.BackupPolicy) -> bool:
-    if dump_command(policy):
-        return snapshot.kind == layout.DUMP
-    return (VolumeKey(snapshot.volume, snapshot.replica), snapshot.node) == (copy.key, copy.node_tag)
+def _is_of(view: Tables, snapshot: pb.BackupSnapshot, copy: VolumeCopy, service: pb.Service) -> bool:
+    if dump_command(service.spec.backup):
+        return is_dump_of(view, snapshot, service)
+    saved = (snapshot.kind, snapshot.service, VolumeKey(snapshot.volume, snapshot.replica), snapshot.node)
+    return saved == (layout.VOLUME, service.spec.name, copy.key, copy.node_tag)
 
 
 def _is_task_or_claim(change: Change) -> bool:

@@ -40,7 +40,7 @@ def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
         cluster_id=listed.get("hostname", ""),
         kind=kind,
         service=values.get("service", ""),
-        volume=listed["paths"][0].removeprefix(_VOLUMES) if kind == VOLUME else "",
+        volume=listed["paths"][0].removeprefix(_VOLUMES) if kind == VOLUME else values.get("volumes", ""),
         replica=int(values["replica"]) if values.get("replica", "").isdecimal() else 0,
         node=values.get("node", ""),
         size_bytes=listed.get("summary", {}).get("total_bytes_processed", 0),
