@@ -113,6 +113,11 @@ def test_stopped_volume_and_dump_and_state_reach_the_repository(tmp_path):
         assert file_format.decode(site.saved("/swarm.backup"), "state").open(restic.PASSPHRASE)
         site.lab.until(lambda: site.lab.tasks("files"), "the service runs again")
 
+        assert site.job("files")["State"] == "ok"
+        site.lab.swarmlet("service", "update", "--detach", "--mount-add", "source=new,target=/new", "files")
+        job = site.job("files")
+        assert (job["State"], job["Error"]) == ("scheduled", "no backup yet of new")
+
 
 @pytest.mark.slow
 def test_schedule_makes_backups_and_retention_removes_old_ones(site):

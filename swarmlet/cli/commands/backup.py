@@ -172,6 +172,7 @@ def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
 
 def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
     from swarmlet.cli.output.pretty import ago
+    from swarmlet.rules.backups.coverage import added_volumes
 
     status, at = job.status, datetime.now(UTC)
     method, restored, state, error = "", "", job.state(at), status.error
@@ -182,6 +183,8 @@ def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
         if rehearsal.error and not error:
             error = f"rehearsal: {rehearsal.error}"
             state = "rehearsal failed" if state == "ok" and not rehearsal.is_skipped else state
+        if state == "ok" and (added := added_volumes(service)):
+            state, error = "scheduled", f"no backup yet of {', '.join(added)}"
     return {
         "Name": job.service or f"({job.key})",
         "Method": method,

@@ -20,6 +20,7 @@ from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
 from swarmlet.rules.backups import frames, layout
+from swarmlet.rules.backups.coverage import VOLUMES_SHOWN_MAX
 from swarmlet.rules.backups.databases import dump_command, in_shell
 from swarmlet.rules.backups.jobs import DEFAULT_RETENTION
 from swarmlet.rules.volumes import VolumeKey, volume_keys
@@ -31,7 +32,6 @@ from swarmlet.store.watch import Change
 StateSource = Callable[[str], Awaitable[bytes]]
 """Returns the file of `system backup`, encrypted with that passphrase."""
 
-VOLUMES_SHOWN_MAX = 100
 TRANSITION_SECONDS_MAX = 120.0
 """How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
 CHECKED_SHARE = "5%"

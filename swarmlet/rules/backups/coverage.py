@@ -17,6 +17,8 @@ ADVICE = (
     'Add "backup" below x-swarmlet, or use --backup-cron. '
     f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
 )
+VOLUMES_SHOWN_MAX = 100
+"""In the status of a backup."""
 _REPLICAS_MAX = 100
 
 
@@ -48,6 +50,12 @@ def saved_volumes(service: pb.Service) -> set[str]:
     if dump_command(service.spec.backup):
         return _names(service, [m for m in mounts if not (m.read_only or is_folder(m))], replicas=1)
     return _names(service, mounts)
+
+
+def added_volumes(service: pb.Service) -> list[str]:
+    """Returns the volumes that the service's next backup saves, and its last one did not."""
+    last = service.backup_status.volumes
+    return sorted(saved_volumes(service) - set(last)) if 0 < len(last) < VOLUMES_SHOWN_MAX else []
 
 
 def unsaved_volumes(
