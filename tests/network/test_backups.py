@@ -355,7 +355,7 @@ def test_dumps_follow_their_volume_when_the_service_is_renamed(site):
             lab.swarmlet("service", "rm", *former)
         commands = ("--backup-command", f"echo rows of {name}", "--backup-restore-command", "cat >/data/rows")
         mount = ("--mount", f"type=volume,source={volume},target=/data")
-        program = ("--stop-signal", "KILL", "--entrypoint", "sleep", restic.IMAGE, "3600")
+        program = ("--stop-signal", "KILL", restic.IMAGE, "busybox", "httpd", "-f")
         lab.create(name, "--no-resolve-image", *YEARLY, *commands, *mount, *program)
 
     def restored(name):
