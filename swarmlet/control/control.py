@@ -23,7 +23,8 @@ from swarmlet.control.interface import ControlInterface, R
 from swarmlet.control.leader_only import LeaderAgents, not_leader, while_leading
 from swarmlet.control.logs import LogSource, read_logs
 from swarmlet.control.operations import volume_calls, volume_moves
-from swarmlet.control.operations.backups import Backups, export_dump, list_snapshots
+from swarmlet.control.operations.backup_exports import export_backup
+from swarmlet.control.operations.backups import Backups, list_snapshots
 from swarmlet.control.operations.pushed_images import ImageTransfers, list_images
 from swarmlet.control.operations.restic import Restic
 from swarmlet.control.operations.runs import Runs
@@ -158,13 +159,18 @@ class Control(
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
         return self._collected(self.restores.restore(request, own_id=self.consensus.node_id))
 
+    def load_volume(
+        self, requests: AsyncIterator[pb.LoadVolumeRequest]
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        return self._once(self.restores.load(requests, own_id=self.consensus.node_id))
+
     def list_snapshots(
         self, request: pb.ListSnapshotsRequest
     ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
         return self._collected(list_snapshots(self.store.view, self.restic, request))
 
     def export_dump(self, request: pb.ExportDumpRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        return self._collected(export_dump(self.store.view, self.restic, request))
+        return self._collected(export_backup(self.store.view, self.restic, request))
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
         return self._collected(service_stats(self.store.view, self.agents, request))

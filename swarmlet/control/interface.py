@@ -212,6 +212,7 @@ class ControlInterface:
     import_volume = _duplex(pb.ImportVolumeRequest, pb.VolumeAnswer)
     remove_volume = _command(pb.RemoveVolumeRequest, pb.VolumeAnswer, what="node's answer")
     restore_volume = _command(pb.RestoreVolumeRequest, pb.RestoreVolumeResponse, what="restore's result")
+    load_volume = _duplex(pb.LoadVolumeRequest, pb.RestoreVolumeResponse)
     move_volume = _command(pb.MoveVolumeRequest, pb.MoveVolumeResponse, what="nodes' answers")
 
     start_backup = _write(pb.StartBackupRequest, pb.StartBackupResponse)

@@ -39,6 +39,7 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.control.resources.webhooks import call_as_hook
 from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.manager.backups.history import recall_backups
 from swarmlet.manager.backups.runner import BackupRunner
 from swarmlet.manager.certificates.issuer import default_dependencies, keep_certificates
 from swarmlet.manager.controllers import all_controllers
@@ -466,6 +467,8 @@ class Manager:
             "backups": BackupRunner(
                 store, self._control.restic, self._control.restores, self._sealed_state, now
             ).run,
+            "backup-history": lambda: recall_backups(store, self._control.restic),
+            "scratch-volumes": self._control.restores.scratch.remove_abandoned,
             "one-off-tasks": self._control.runs.remove_abandoned,
         }
         try:

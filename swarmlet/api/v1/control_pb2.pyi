@@ -2138,21 +2138,32 @@ class ExportDumpRequest(_message.Message):
 
     SERVICE_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """The name of a service, which may have been removed."""
+    """The name of a service, which may have been removed, or of a volume."""
+    path: _builtins.str
+    """These three are for a backup of files, which comes as a tar archive. Within the volume; empty: all."""
+    replica: _builtins.int
+    origin: _builtins.str
+    """As BackupSnapshot.node."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp:
-        """Absent: the newest dump."""
+        """Absent: the newest backup."""
 
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         at: _timestamp_pb2.Timestamp | None = ...,
+        path: _builtins.str = ...,
+        replica: _builtins.int = ...,
+        origin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "origin", b"origin", "path", b"path", "replica", b"replica", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2199,6 +2210,58 @@ class RestoreVolumeRequest(_message.Message):
 Global___RestoreVolumeRequest: _TypeAlias = RestoreVolumeRequest  # noqa: Y015
 
 @_typing.final
+class LoadVolumeRequest(_message.Message):
+    """A restore of other data than the volume's own backup. It has an rpc of its own, because a manager that
+    ignored a new field of RestoreVolumeRequest would replace the original.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    RESTORE_COMMAND_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """These are in the first request. The volume that gets the data, or a service that has only one."""
+    node: _builtins.str
+    """As in RestoreVolumeRequest."""
+    size_bytes: _builtins.int
+    """Of that dump, if it is known."""
+    database: _builtins.str
+    """How a dump is loaded, as in BackupPolicy. Both empty: as the target's service says, or else the backup's."""
+    restore_command: _builtins.str
+    data: _builtins.bytes
+    is_complete: _builtins.bool
+    """In the last request. Without it, the dump counts as truncated."""
+    @_builtins.property
+    def backup(self) -> Global___RestoreVolumeRequest:
+        """Names a volume or a service, and the time. Absent: a dump follows, once the first response has come."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        node: _builtins.str = ...,
+        backup: Global___RestoreVolumeRequest | None = ...,
+        size_bytes: _builtins.int = ...,
+        database: _builtins.str = ...,
+        restore_command: _builtins.str = ...,
+        data: _builtins.bytes = ...,
+        is_complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "data", b"data", "database", b"database", "is_complete", b"is_complete", "name", b"name", "node", b"node", "restore_command", b"restore_command", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadVolumeRequest: _TypeAlias = LoadVolumeRequest  # noqa: Y015
+
+@_typing.final
 class RestoreVolumeResponse(_message.Message):
     """One when the filling begins, and one at the end."""
 
@@ -2211,10 +2274,18 @@ class RestoreVolumeResponse(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    MOVE_ID_FIELD_NUMBER: _builtins.int
+    IS_UNANSWERED_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     is_done: _builtins.bool
+    move_id: _builtins.str
+    """The operation id of the moves that replace the volumes. Empty for a node's own copies, which have no claim."""
+    is_unanswered: _builtins.bool
+    """The data is in place, but the database does not answer; the last warning says why."""
     @_builtins.property
-    def snapshot(self) -> Global___BackupSnapshot: ...
+    def snapshot(self) -> Global___BackupSnapshot:
+        """Without an id for a dump from a file."""
+
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A dump may fill several."""
@@ -2239,10 +2310,12 @@ class RestoreVolumeResponse(_message.Message):
         kept: _abc.Iterable[Global___Volume] | None = ...,
         service_ids: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        move_id: _builtins.str = ...,
+        is_unanswered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "is_done", b"is_done", "kept", b"kept", "service_ids", b"service_ids", "snapshot", b"snapshot", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "is_done", b"is_done", "is_unanswered", b"is_unanswered", "kept", b"kept", "move_id", b"move_id", "service_ids", b"service_ids", "snapshot", b"snapshot", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -290,6 +290,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.FromString,
                 _registered_method=True)
+        self.LoadVolume = channel.stream_stream(
+                '/swarmlet.v1.Control/LoadVolume',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.LoadVolumeRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.FromString,
+                _registered_method=True)
         self.StartBackup = channel.unary_unary(
                 '/swarmlet.v1.Control/StartBackup',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.StartBackupRequest.SerializeToString,
@@ -701,6 +706,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LoadVolume(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StartBackup(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1078,6 +1089,11 @@ def add_ControlServicer_to_server(servicer, server):
             'RestoreVolume': grpc.unary_stream_rpc_method_handler(
                     servicer.RestoreVolume,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.SerializeToString,
+            ),
+            'LoadVolume': grpc.stream_stream_rpc_method_handler(
+                    servicer.LoadVolume,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.LoadVolumeRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.SerializeToString,
             ),
             'StartBackup': grpc.unary_unary_rpc_method_handler(
@@ -2557,6 +2573,33 @@ class Control:
             target,
             '/swarmlet.v1.Control/RestoreVolume',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LoadVolume(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmlet.v1.Control/LoadVolume',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.LoadVolumeRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RestoreVolumeResponse.FromString,
             options,
             channel_credentials,

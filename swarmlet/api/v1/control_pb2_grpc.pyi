@@ -96,6 +96,7 @@ class ControlStub:
     RemoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]
     MoveVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]
     RestoreVolume: _grpc.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]
+    LoadVolume: _grpc.StreamStreamMultiCallable[_control_pb2.LoadVolumeRequest, _control_pb2.RestoreVolumeResponse]
     StartBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]
     ListSnapshots: _grpc.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]
     ExportDump: _grpc.UnaryStreamMultiCallable[_control_pb2.ExportDumpRequest, _operations_pb2.VolumeAnswer]
@@ -172,6 +173,7 @@ class ControlAsyncStub(ControlStub):
     RemoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RemoveVolumeRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
     MoveVolume: _aio.UnaryStreamMultiCallable[_control_pb2.MoveVolumeRequest, _control_pb2.MoveVolumeResponse]  # type: ignore[assignment]
     RestoreVolume: _aio.UnaryStreamMultiCallable[_control_pb2.RestoreVolumeRequest, _control_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
+    LoadVolume: _aio.StreamStreamMultiCallable[_control_pb2.LoadVolumeRequest, _control_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     StartBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.StartBackupRequest, _control_pb2.StartBackupResponse]  # type: ignore[assignment]
     ListSnapshots: _aio.UnaryStreamMultiCallable[_control_pb2.ListSnapshotsRequest, _control_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
     ExportDump: _aio.UnaryStreamMultiCallable[_control_pb2.ExportDumpRequest, _operations_pb2.VolumeAnswer]  # type: ignore[assignment]
@@ -549,6 +551,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     def RestoreVolume(
         self,
         request: _control_pb2.RestoreVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.RestoreVolumeResponse], _abc.AsyncIterator[_control_pb2.RestoreVolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def LoadVolume(
+        self,
+        request_iterator: _MaybeAsyncIterator[_control_pb2.LoadVolumeRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.RestoreVolumeResponse], _abc.AsyncIterator[_control_pb2.RestoreVolumeResponse]]: ...
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.cli import pb
-from swarmlet.cli.commands.volume.restore import at_flag
-from swarmlet.cli.commands.volume.transfer import write_export
+from swarmlet.cli.commands.volume.restore import at_flag, origin_flag
+from swarmlet.cli.commands.volume.transfer import replica_flag, write_export
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
@@ -107,15 +107,22 @@ def verify(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
     _run(options.connect(), pb.StartBackupRequest(services=args, verify=True), detach=detach)
 
 
-@backup.command("export", usage="[OPTIONS] SERVICE")
+@backup.command("export", usage="[OPTIONS] SERVICE|VOLUME [PATH]")
 @at_flag
+@origin_flag
 @click.option("-o", "--output", metavar="file", default="-", help="Write to a file, instead of STDOUT")
+@replica_flag
 @click.pass_obj
-def export(options: GlobalOptions, args: tuple[str, ...], at: datetime | None, output: str) -> None:
-    """Get a service's dump out of the repository"""
-    request = pb.ExportDumpRequest(service=args[0])
-    if at is not None:
-        request.at.FromDatetime(at)
+def export(options: GlobalOptions, /, args: tuple[str, ...], output: str, **given: Any) -> None:
+    """Get a dump, or a volume's files as a tar archive, out of the repository
+
+    PATH is one file or folder, from the top of the volume. Do not pipe a dump into a server that is in use:
+    it can drop and replace the databases that it names. "volume restore --into" loads it beside them.
+    """
+    name, path = (*args, "")[:2]
+    request = pb.ExportDumpRequest(
+        service=name, path=path, at=given["at"], origin=given["origin"], replica=given["replica"]
+    )
     write_export(options, "ExportDump", request, output)
 
 
@@ -149,10 +156,11 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
 
 
 def _warn_of_unsaved(client: Client) -> None:
-    from swarmlet.rules.backups.coverage import unsaved_volumes, unsaved_warnings
+    from swarmlet.rules.backups.coverage import unsaved_path_warnings, unsaved_volumes, unsaved_warnings
 
-    unsaved = unsaved_volumes(client.find(pb.Service), client.find(pb.Volume), client.find(pb.Node))
-    warn(unsaved_warnings(unsaved), "Warning: ")
+    services = client.find(pb.Service)
+    unsaved = unsaved_volumes(services, client.find(pb.Volume), client.find(pb.Node))
+    warn([*unsaved_warnings(unsaved), *unsaved_path_warnings(services)], "Warning: ")
 
 
 def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:

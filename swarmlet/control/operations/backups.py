@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from datetime import UTC
 from functools import partial
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.control.base import ControlBase
 from swarmlet.control.operations.restic import Restic
+from swarmlet.control.operations.snapshots import snapshots_of
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.rules.backups.coverage import PATH_ADVICE, unsaved_paths
 from swarmlet.rules.backups.jobs import CHECK, REHEARSAL, backup_jobs
-from swarmlet.rules.backups.layout import DUMP, dump_path, newest
+from swarmlet.rules.volumes import local_mounts
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import check_not_paused
 from swarmlet.store.tables import Tables
@@ -54,24 +54,9 @@ async def list_snapshots(
     view: Tables, restic: Restic, request: pb.ListSnapshotsRequest
 ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
     found = await restic.snapshots("--host", require_cluster(view).id)
-    yield pb.ListSnapshotsResponse(snapshots=[s for s in found if request.service in ("", s.service)])
-
-
-async def export_dump(
-    view: Tables, restic: Restic, request: pb.ExportDumpRequest
-) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    """Yields the service's newest dump up to that time. Raises NotFound."""
-    found = await restic.snapshots("--host", require_cluster(view).id)
-    dumps = [each for each in found if each.kind == DUMP and each.service == request.service]
-    snapshot = newest(dumps, request.at.ToDatetime(UTC) if request.HasField("at") else None)
-    if snapshot is None:
-        raise NotFound(f"service {request.service[:100]} has no dump{' that old' if dumps else ''}")
-    async with aclosing(
-        restic.stream(["dump", "--no-lock", snapshot.id, dump_path(snapshot.service)])
-    ) as chunks:
-        async for chunk in chunks:
-            yield pb.VolumeAnswer(data=chunk)
-    yield pb.VolumeAnswer(is_done=True)
+    yield pb.ListSnapshotsResponse(
+        snapshots=snapshots_of(view, found, request.service) if request.service else found
+    )
 
 
 def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
@@ -85,6 +70,8 @@ def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
     for service in services:
         if not service.spec.HasField("backup"):
             name = service.spec.name
+            if unsaved_paths(service.spec) and not local_mounts(service.spec.task_template):
+                raise FailedPrecondition(f"service {name} has no backups. {PATH_ADVICE}")
             raise FailedPrecondition(
                 f'service {name} has no backups: add them with "swarmlet service update --backup-cron '
                 f"'0 3 * * *' {name}\""

@@ -1,29 +1,45 @@
-"""Loads a dump into new volumes: starts the service's program on them, and runs its `restore_command` there.
+"""Loads a dump into new volumes: starts a service's program on them, and pipes the dump into a command there.
 
 The program runs as a one-off task without the service's networks and ports. So no client reaches a database
 that is half loaded, and a command that names the service does not reach the one that is in use.
 A status of 0 is not enough: the data has to be in the new volumes, and a database must have the dump's rows.
+Restores, copies and rehearsals differ only in the service and the volumes that they give it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.agents import AgentCaller, InputPipe
-from swarmlet.control.operations.restic import Restic
+from swarmlet.control.operations.dump_sources import DumpSource
 from swarmlet.control.operations.runs import Runs
-from swarmlet.control.operations.volume_calls import call_node
+from swarmlet.control.operations.scratch_volumes import ScratchVolumes
+from swarmlet.control.operations.task_commands import PROBE_SECONDS, TaskCommands, quoted, serving_tasks
+from swarmlet.control.operations.volume_calls import has_data
+from swarmlet.rules.backups.accounts import (
+    Accounts,
+    account_warnings,
+    kept_passwords,
+    load_input,
+    parse_accounts,
+)
 from swarmlet.rules.backups.coverage import inner_volumes, mount_with
-from swarmlet.rules.backups.databases import DATABASES, Database, in_shell, restore_command
-from swarmlet.rules.backups.dump_text import ClientErrors, DumpContents
-from swarmlet.rules.backups.layout import dump_path
+from swarmlet.rules.backups.databases import (
+    DATABASES,
+    Database,
+    asks_for_restart,
+    for_target,
+    in_shell,
+    reported_warnings,
+)
+from swarmlet.rules.backups.dump_text import DumpContents, leading_comments
 from swarmlet.rules.project_files import COPIES_LABEL, is_folder
 from swarmlet.rules.volumes import volume_names
 from swarmlet.store.one_off import one_off_task
@@ -35,15 +51,12 @@ READY_TIMEOUT_SECONDS = 120.0
 """After that the command runs anyway: not every program listens."""
 INIT_TIMEOUT_SECONDS = 900.0
 """Instead, for a `database`, whose init scripts may take long."""
-PROBE_SECONDS = 0.5
+ACCOUNTS_TIMEOUT_SECONDS = 30.0
+"""For the running server, which may be in any state when somebody restores it."""
 STOP_GRACE_PERIOD_NS = 60 * 10**9
 OUTPUT_BYTES_MAX = 1000
-RESULT_BYTES_MAX = 4 << 20
-CHUNK_BYTES = 256 << 10
-EMPTY_VOLUME_BYTES = 4096
-"""What a directory takes."""
 _UNREAD_STATUS = 213
-# The input ends only once restic has succeeded. pg_restore does not wait for that.
+# The input ends only once its source has succeeded. pg_restore does not wait for that.
 _THEN_THE_REST = f'"$@" || exit; if IFS= read -r rest || [ -n "$rest" ]; then exit {_UNREAD_STATUS}; fi'
 _HAS_NO_FILE = 'command -v find >/dev/null && ! find "$@" | read -r _ && echo none'
 # The images of PostgreSQL, MySQL and MongoDB first run a temporary server, which listens on loopback at most.
@@ -53,6 +66,8 @@ _LISTENS = (
     "0A/??????7F:* | 0A/000000000000000000000000010*) ;; 0A/*) exit 0 ;; esac; done <$file; done; exit 1"
 )
 
+T = TypeVar("T")
+
 
 class Loaded(NamedTuple):
     warnings: Sequence[str] = ()
@@ -61,10 +76,8 @@ class Loaded(NamedTuple):
     """Both are counted only for a `database`."""
 
 
-class _Result(NamedTuple):
-    status: int
-    output: bytes
-    errors: ClientErrors
+class _ProgramEnded(FailedPrecondition):
+    """The program has ended by itself."""
 
 
 @dataclass
@@ -74,79 +87,193 @@ class DumpLoader:
     store: Store
     agents: AgentCaller
     runs: Runs
-    restic: Restic
+    scratch: ScratchVolumes
+    now: Callable[[], datetime]
     service: pb.Service
+    policy: pb.BackupPolicy
+    """Has the `database` or the `restore_command`."""
+    dump: DumpSource
     node_id: str
     filled: Mapping[str, str]
-    task: pb.Task = field(default_factory=pb.Task)
-    """The program's task, as it was last seen."""
-    _started: asyncio.Event = field(default_factory=asyncio.Event)
+    target: str
+    """The volume that the user has named."""
+    is_copy: bool
+    """Whether the dump is not the service's own."""
+    unnamed_volumes: set[str] = field(default_factory=set)
+    """Those that the program's tasks have made."""
+    _task: pb.Task = field(default_factory=pb.Task)
+    _warnings: list[str] = field(default_factory=list)
+    _comments: bytes = b""
+    """The dump's first lines."""
+    _has_begun: bool = False
+    """Whether the dump is being read, which is possible only once."""
 
-    async def load(self, snapshot: pb.BackupSnapshot, now: datetime) -> Loaded:
+    async def load(self) -> Loaded:
         """Raises FailedPrecondition."""
-        ended = await first_of(self._run_program(now), self._load(snapshot))
-        loaded: Loaded = [each.result() for each in ended][-1]
-        return loaded
+        database = DATABASES.get(self.policy.database)
+        if database is None:
+            return await self._beside_program(self._load_by_command())
+        if database.configure:
+            self._comments = leading_comments(await self.dump.head())
+        if loaded := await self._beside_program(self._configure_or_load(database)):
+            return loaded
+        # The load may need the settings, such as a preloaded library. And a server that does not start with
+        # them must be found now, while the present data is still in use.
+        await self.scratch.until_unused(self.filled.values())
+        try:
+            return await self._beside_program(self._load_database(database))
+        except _ProgramEnded as error:
+            if self._has_begun:
+                raise
+            self._warnings[:] = [
+                "the settings in the dump's first lines are left out, because the server does not start with "
+                f"them: {error.message}"
+            ]
+        await self.scratch.remove(self.filled.values(), self.node_id)
+        return await self._beside_program(self._initialize_and_load(database))
 
-    async def _run_program(self, now: datetime) -> None:
+    async def _beside_program(self, work: Coroutine[Any, Any, T]) -> T:
+        """Starts the program, does the work once it runs, and stops it. Raises _ProgramEnded."""
+        started = asyncio.Event()
+
+        async def once_started() -> T:
+            await started.wait()
+            while not self._task.status.container_status.container_id:
+                await asyncio.sleep(PROBE_SECONDS)
+                self._task = self.store.view.tasks.get(self._task.id) or self._task
+            self.unnamed_volumes |= {each.name for each in self._task.status.container_status.unnamed_volumes}
+            return await work
+
+        try:
+            ended = await first_of(self._run_program(started), once_started())
+        finally:
+            work.close()
+        result: T = [each.result() for each in ended][-1]
+        return result
+
+    async def _run_program(self, started: asyncio.Event) -> None:
         """Runs until it is cancelled."""
 
         def make_task(view: Tables, task_id: str) -> pb.Task:
-            self.task = _loading_task(view, self.service, task_id, self.node_id, self.filled, now)
-            return self.task
+            self._task = _loading_task(view, self.service, task_id, self.node_id, self.filled, self.now())
+            return self._task
 
         output = b""
         async with aclosing(self.runs.run_task(make_task, _no_input(), pb.ExecSpec())) as responses:
             async for response in responses:
-                self._started.set()
+                started.set()
                 output = (output + response.stdout + response.stderr)[-OUTPUT_BYTES_MAX:]
-        raise FailedPrecondition(f"{self.service.spec.name} ended while its dump was loaded{_quoted(output)}")
+        raise _ProgramEnded(f"{self.service.spec.name} ended before its dump was loaded{quoted(output)}")
 
-    async def _load(self, snapshot: pb.BackupSnapshot) -> Loaded:
-        await self._started.wait()
-        while not self.task.status.container_status.container_id:
-            await asyncio.sleep(PROBE_SECONDS)
-            self.task = self.store.view.tasks.get(self.task.id) or self.task
-        if database := DATABASES.get(self.service.spec.backup.database):
-            return await self._load_database(snapshot, database)
+    @property
+    def _commands(self) -> TaskCommands:
+        return TaskCommands(self.store.view, self.agents, self._task)
+
+    async def _load_by_command(self) -> Loaded:
         kind, *test = self.service.spec.task_template.container_spec.healthcheck.test or ["NONE"]
         checks = {"CMD": [test], "CMD-SHELL": [["sh", "-c", *test]]}.get(kind, [])
-        await self._until_passed([["sh", "-c", _LISTENS], *checks], READY_TIMEOUT_SECONDS)
-        warnings = await self._run_command(snapshot, None)
+        await self._commands.until_passed([["sh", "-c", _LISTENS], *checks], READY_TIMEOUT_SECONDS)
+        await self._pipe_dump(self.policy.restore_command)
         await self._check_volumes()
-        return Loaded(warnings)
+        if self.is_copy:
+            self._warnings.append(
+                "if the dump has accounts, the restore command may have set their passwords"
+            )
+        return Loaded(self._warnings)
 
-    async def _load_database(self, snapshot: pb.BackupSnapshot, database: Database) -> Loaded:
-        name, contents = self.service.spec.name, DumpContents(self.service.spec.backup.database)
-        await self._until_passed([["sh", "-c", _LISTENS]], INIT_TIMEOUT_SECONDS)
-        await self._until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
-        self._check_directory((await self._query(database.prepare)).decode(errors="replace").strip())
-        warnings = await self._run_command(snapshot, contents)
+    async def _configure_or_load(self, database: Database) -> Loaded | None:
+        """Returns None if the server has got settings, and must start again before the loading."""
+        await self._until_initialized(database)
+        if self._comments:
+            output = await self._commands.query(database.configure, self._comments)
+            self._warnings += reported_warnings(output)
+            if asks_for_restart(output):
+                return None
+        return await self._load_database(database)
+
+    async def _initialize_and_load(self, database: Database) -> Loaded:
+        await self._until_initialized(database)
+        return await self._load_database(database)
+
+    async def _until_initialized(self, database: Database) -> None:
+        """Waits for the end of the init scripts, and checks that the server is on the new volumes."""
+        commands = self._commands
+        if (
+            b"missing"
+            in (await commands.run(in_shell(f"command -v {database.client} || echo missing"))).output
+        ):
+            raise FailedPrecondition(
+                f"service {self.service.spec.name} cannot load a dump of {self.policy.database}: "
+                f"its image has no {database.client}"
+            )
+        await commands.until_passed([["sh", "-c", _LISTENS]], INIT_TIMEOUT_SECONDS)
+        await commands.until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
+        self._check_directory((await commands.query(database.directory)).decode(errors="replace").strip())
+
+    async def _load_database(self, database: Database) -> Loaded:
+        commands, contents = self._commands, DumpContents(self.policy.database)
+        await commands.until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
+        running = await self._running_accounts(database)
+        new = parse_accounts(await commands.query(database.accounts))
+        kept = kept_passwords(running, new, is_copy=self.is_copy)
+        await commands.query(database.prepare)
+        output = await self._pipe_dump(
+            for_target(database.load, is_copy=self.is_copy), load_input(kept), contents
+        )
         if database.last_words not in contents.end:
             raise FailedPrecondition(
-                f"the dump of {name} is truncated, or was not made by its present settings. To load the dump "
-                "of another command, give the service that command and its restore command again"
+                f'the dump is truncated, or was not made as "database: {self.policy.database}" makes it. '
+                f"{self._way_out()}"
             )
-        counts = (await self._query(database.query, contents.count_queries())).split()
+        await self._check_rows(database, contents)
+        restored = parse_accounts(await commands.query(database.accounts))
+        self._warnings += account_warnings(
+            dumped=parse_accounts(output), restored=restored, running=running, kept=kept, is_copy=self.is_copy
+        )
+        if self._comments:
+            output += await commands.query(
+                for_target(database.authorize, is_copy=self.is_copy), self._comments
+            )
+        self._warnings += reported_warnings(output)
+        rows = sum(table.rows for table in contents.tables)
+        if not rows:
+            self._warnings.append("the dump has no rows")
+        return Loaded(self._warnings, len(contents.tables), rows)
+
+    async def _running_accounts(self, database: Database) -> Accounts:
+        """Returns the accounts of the service's server that is in use; none if it does not answer."""
+        view = self.store.view
+        for task in serving_tasks(view, self.service.id)[:1]:
+            with suppress(FailedPrecondition, TimeoutError):
+                async with asyncio.timeout(ACCOUNTS_TIMEOUT_SECONDS):
+                    return parse_accounts(
+                        await TaskCommands(view, self.agents, task).query(database.accounts)
+                    )
+        return {}
+
+    async def _check_rows(self, database: Database, contents: DumpContents) -> None:
+        counts = (await self._commands.query(database.query, contents.count_queries())).split()
         # A table of an extension may have rows that no dump has.
         for table, count in zip(contents.tables, counts, strict=True):
             if int(count) < table.rows:
                 raise FailedPrecondition(
-                    f"table {table.name.decode(errors='replace')} of {name} has {int(count)} rows after the "
-                    f"loading, and {table.rows} in the dump"
+                    f"table {table.name.decode(errors='replace')} of {self.service.spec.name} has "
+                    f"{int(count)} rows after the loading, and {table.rows} in the dump. {self._way_out()}"
                 )
-        rows = sum(table.rows for table in contents.tables)
-        return Loaded(warnings if rows else [*warnings, "the dump has no rows"], len(contents.tables), rows)
 
-    async def _run_command(self, snapshot: pb.BackupSnapshot, contents: DumpContents | None) -> list[str]:
-        """Pipes the dump into the restore command, and into `contents`. Returns warnings."""
+    async def _pipe_dump(
+        self, script: str, first: bytes = b"", contents: DumpContents | None = None
+    ) -> bytes:
+        """Pipes `first` and the dump into the script, and the dump into `contents`. Returns the output."""
         inputs = InputPipe()
         is_sent = False
+        self._has_begun = True
 
         async def send() -> None:
             nonlocal is_sent
-            arguments = ["dump", "--no-lock", snapshot.id, dump_path(snapshot.service)]
-            async with aclosing(self.restic.stream(arguments, node_id=self.node_id)) as chunks:
+            if first:
+                await inputs.put(pb.ExecInput(stdin=first))
+            async with aclosing(self.dump.chunks()) as chunks:
                 async for chunk in chunks:
                     if contents is not None:
                         contents.feed(chunk)
@@ -155,26 +282,40 @@ class DumpLoader:
             await inputs.put(pb.ExecInput(stdin_closed=True))
             await asyncio.Future()
 
-        command = ["sh", "-c", _THEN_THE_REST, "sh", *in_shell(restore_command(self.service.spec.backup))]
-        ended = await first_of(send(), self._exec(command, inputs))
-        status, _, errors = [each.result() for each in ended][-1]
-        what, said = f"the restore command of {self.service.spec.name}", _quoted(errors.end)
+        command = ["sh", "-c", _THEN_THE_REST, "sh", *in_shell(script)]
+        ended = await first_of(send(), self._commands.run(command, inputs))
+        status, output, errors = [each.result() for each in ended][-1]
+        what, said = f"the restore command of {self.service.spec.name}", quoted(errors.end)
         if status not in (0, _UNREAD_STATUS):
-            raise FailedPrecondition(f"{what} failed with status {status}{said}")
+            raise FailedPrecondition(f"{what} failed with status {status}{said}\n{self._way_out()}")
         if status or not is_sent:
-            raise FailedPrecondition(f"{what} ended before it had read the whole dump{said}")
+            raise FailedPrecondition(
+                f"{what} ended before it had read the whole dump{said}\n{self._way_out()}"
+            )
         if errors.first_error:
             raise FailedPrecondition(
-                f"{what} went on after an error, so data may be missing{_quoted(errors.first_error)}\n"
-                f'A dump of pg_dumpall loads whole after "swarmlet service update --backup-database postgres '
-                f'{self.service.spec.name}", or with "database: postgres" instead of both commands'
+                f"{what} went on after an error, so data may be missing{quoted(errors.first_error)}\n"
+                f"{self._way_out()}"
             )
-        return [f"{what} succeeded, but wrote to standard error{said}"] if said else []
+        if said:
+            self._warnings.append(f"{what} succeeded, but wrote to standard error{said}")
+        return bytes(output)
+
+    def _way_out(self) -> str:
+        """Says how to go on with a dump that does not load."""
+        load = f'load it with "swarmlet volume restore --file FILE {self.target}"'
+        if self.policy.database:
+            other = "For the dump of another command, add --command with the one that reads it"
+        else:
+            other = "For a dump of pg_dumpall, add --database postgres"
+        return f"To go on, {self.dump.correction}, and {load}. {other}"
 
     def _check_directory(self, directory: str) -> None:
         """Raises FailedPrecondition unless the database's data directory is in a new volume."""
-        unnamed = [pb.Mount(target=each.target) for each in self.task.status.container_status.unnamed_volumes]
-        mounts = [*unnamed, *self.task.spec.container_spec.mounts]
+        unnamed = [
+            pb.Mount(target=each.target) for each in self._task.status.container_status.unnamed_volumes
+        ]
+        mounts = [*unnamed, *self._task.spec.container_spec.mounts]
         if mount_with(mounts, directory).source not in self.filled.values():
             raise FailedPrecondition(
                 f"{self.service.spec.name} keeps its data in {directory}, which is not in the volume "
@@ -183,67 +324,19 @@ class DumpLoader:
 
     async def _check_volumes(self) -> None:
         """Raises FailedPrecondition if the data has not gone into the new volumes."""
-        for name, reason in inner_volumes(self.service.spec, self.task):
+        for name, reason in inner_volumes(self.service.spec, self._task):
             if await has_data(self.store.view, self.agents, self.node_id, name):
                 raise FailedPrecondition(f"{reason}, and restore again")
-        mounts = self.task.spec.container_spec.mounts
+        mounts = self._task.spec.container_spec.mounts
         targets = [mount.target for mount in mounts if mount.source in self.filled.values()]
         others = [mount.target for mount in mounts if mount.target not in targets]
         pruned = [word for path in others for word in ("-path", path, "-prune", "-o")]
         probe = ["sh", "-c", _HAS_NO_FILE, "sh", *targets, *pruned, "-type", "f", "-print"]
-        if (await self._exec(probe, _input(b""))).output:
+        if (await self._commands.run(probe, b"")).output:
             raise FailedPrecondition(
                 f"the dump was loaded, but there is no file in {', '.join(targets)}: mount the volume "
                 f"{', '.join(self.filled)} where {self.service.spec.name} keeps its data, and restore again"
             )
-
-    async def _until_passed(self, probes: Sequence[Sequence[str]], timeout_seconds: float) -> None:
-        """Waits until each probe has succeeded, or the time is up."""
-        try:
-            async with asyncio.timeout(timeout_seconds):
-                for probe in probes:
-                    while (await self._exec(probe)).status:  # noqa: ASYNC110 - only a probe can tell
-                        await asyncio.sleep(PROBE_SECONDS)
-        except TimeoutError:
-            return
-
-    async def _query(self, script: str, statements: bytes = b"") -> bytes:
-        status, output, errors = await self._exec(in_shell(script), _input(statements))
-        if status:
-            name = self.service.spec.name
-            raise FailedPrecondition(f"a query of the new database of {name} failed{_quoted(errors.end)}")
-        return output
-
-    async def _exec(
-        self, command: Sequence[str], inputs: AsyncIterator[pb.ExecInput] | None = None
-    ) -> _Result:
-        """Runs a command beside the program. One without input is a probe, and never raises."""
-        spec = pb.ExecSpec(command=command, stdin=inputs is not None)
-        call = pb.AgentCall(exec=pb.ExecCall(task_id=self.task.id, spec=spec))
-        output, errors = bytearray(), ClientErrors()
-        try:
-            async with aclosing(self.agents.call(self.node_id, call, inputs)) as responses:
-                async for response in responses:
-                    output += response.exec.stdout[: RESULT_BYTES_MAX - len(output)]
-                    errors.feed(response.exec.stderr)
-                    if response.exec.HasField("exit_code"):
-                        errors.feed(b"\n")
-                        return _Result(response.exec.exit_code, bytes(output), errors)
-        except SwarmletError as error:
-            if inputs is None:
-                # If the program has ended, its own output says why.
-                return _Result(1, b"", errors)
-            raise FailedPrecondition(f"node {self.store.view.hostname(self.node_id)}: {error}") from error
-        raise FailedPrecondition(f"node {self.store.view.hostname(self.node_id)} did not finish the command")
-
-
-async def inspect_volume(view: Tables, agents: AgentCaller, node_id: str, name: str) -> pb.VolumeFacts:
-    async with aclosing(call_node(view, agents, node_id, pb.VolumeCall(name=name, inspect=True))) as answers:
-        return (await anext(answers)).facts
-
-
-async def has_data(view: Tables, agents: AgentCaller, node_id: str, name: str) -> bool:
-    return (await inspect_volume(view, agents, node_id, name)).size_bytes > EMPTY_VOLUME_BYTES
 
 
 def _loading_task(
@@ -287,18 +380,6 @@ def _local_name(task: pb.Task, mount: pb.Mount) -> str:
     return "".join(volume_names(alone))
 
 
-async def _input(data: bytes) -> AsyncIterator[pb.ExecInput]:
-    for start in range(0, len(data), CHUNK_BYTES):
-        yield pb.ExecInput(stdin=data[start : start + CHUNK_BYTES])
-    yield pb.ExecInput(stdin_closed=True)
-    await asyncio.Future()
-
-
 async def _no_input() -> AsyncIterator[pb.ExecInput]:
     await asyncio.Future()
     yield pb.ExecInput()
-
-
-def _quoted(output: bytes) -> str:
-    text = output.decode(errors="replace").strip()
-    return f":\n{text}" if text else ""

@@ -16,6 +16,8 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of
 
 CHUNK_BYTES_MAX = 1 << 20
+EMPTY_VOLUME_BYTES = 4096
+"""What a directory takes."""
 
 
 async def call_node(
@@ -40,6 +42,15 @@ async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: p
     """Returns when the node has carried out a call without input or output. Raises FailedPrecondition."""
     if not any([answer.is_done async for answer in call_node(view, agents, node_id, call)]):
         raise FailedPrecondition(f"node {view.hostname(node_id)} did not confirm the change of {call.name}")
+
+
+async def inspect_volume(view: Tables, agents: AgentCaller, node_id: str, name: str) -> pb.VolumeFacts:
+    async with aclosing(call_node(view, agents, node_id, pb.VolumeCall(name=name, inspect=True))) as answers:
+        return (await anext(answers)).facts
+
+
+async def has_data(view: Tables, agents: AgentCaller, node_id: str, name: str) -> bool:
+    return (await inspect_volume(view, agents, node_id, name)).size_bytes > EMPTY_VOLUME_BYTES
 
 
 def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:

@@ -10,7 +10,7 @@ from swarmlet.api.jobs import validate_schedule
 from swarmlet.api.modes import is_job
 from swarmlet.registry.reference import is_image_reference
 from swarmlet.rules.backups.credentials import check_no_comments
-from swarmlet.rules.backups.databases import DATABASES, dump_command, restore_command
+from swarmlet.rules.backups.databases import DATABASES, can_load, dump_command
 from swarmlet.rules.backups.jobs import schedule_of
 from swarmlet.rules.volumes import local_mounts, written_volumes
 from swarmlet.store.backups import credentials_of, repository_of
@@ -120,7 +120,7 @@ def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
 
 
 def _loads_nowhere(spec: pb.ServiceSpec) -> bool:
-    return bool(restore_command(spec.backup)) and not written_volumes(spec.task_template)
+    return can_load(spec.backup) and not written_volumes(spec.task_template)
 
 
 def _shared_secret(secret: str, service: str) -> FailedPrecondition:

@@ -15,7 +15,8 @@ from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.control.agents import TransientError
 from swarmlet.control.operations.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
-from swarmlet.control.operations.volume_restores import Restores, dumped_volumes, is_dump_of, written_keys
+from swarmlet.control.operations.snapshots import dumped_volumes, is_dump_of, written_keys
+from swarmlet.control.operations.volume_restores import Restores
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service

@@ -10,7 +10,15 @@ from itertools import chain
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL, START_SECONDS, WARNING, Health, Problem
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.backups.coverage import ADVICE, data_volumes, saved_volumes, without_data
+from swarmlet.rules.backups.coverage import (
+    ADVICE,
+    PATH_ADVICE,
+    data_volumes,
+    describe_paths,
+    saved_volumes,
+    unsaved_paths,
+    without_data,
+)
 from swarmlet.rules.backups.jobs import (
     CHECK,
     CLUSTER_JOBS,
@@ -29,6 +37,8 @@ class BackupProblems:
         self._jobs: dict[str, BackupJob] = {}
         self._volumes: dict[str, tuple[str, set[str], set[str]]] = {}
         """By service id: its name, the volumes that need a backup, and those that it saves."""
+        self._paths: dict[str, tuple[str, list[str]]] = {}
+        """By service id: its name, and the paths of the node that need a backup."""
         self._folders: dict[str, list[pb.ProjectFolder]] = {}
         """By node id."""
         self._is_paused = False
@@ -52,6 +62,9 @@ class BackupProblems:
                 if exists and service.spec.HasField("backup") and not job.status.is_skipped:
                     self._jobs[job.key] = deepcopy(job)
             self._volumes.pop(service.id, None)
+            self._paths.pop(service.id, None)
+            if exists and (paths := unsaved_paths(service.spec)):
+                self._paths[service.id] = service.spec.name, paths
             if exists and service.spec.task_template.container_spec.mounts:
                 self._volumes[service.id] = service.spec.name, data_volumes(service), saved_volumes(service)
 
@@ -72,6 +85,11 @@ class BackupProblems:
                         f"Nothing saves its {describe_volumes(unsaved)}.",
                     )
                     yield Problem(WARNING, "backup", f"{service_id}/none", title, reason, advice=f"{ADVICE}.")
+            for service_id, (name, paths) in self._paths.items():
+                title, reason = f"{name} has data without a backup", f"Nothing saves {describe_paths(paths)}."
+                yield Problem(
+                    WARNING, "backup", f"{service_id}/paths", title, reason, advice=f"{PATH_ADVICE}."
+                )
 
 
 def is_stopped_for_backup(service: Row, health: Health, now: float) -> bool:

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.rules.backups.databases import dump_command
 from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, local_mounts, volume_names
+from swarmlet.util.plurals import plural
 
 NO_BACKUP_LABEL = "swarmlet.no-backup"
 """Of a service: the paths in its containers, separated by commas, whose volumes need no backup."""
 ADVICE = (
     'Add "backup" below x-swarmlet, or use --backup-cron. '
     f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
+)
+PATH_ADVICE = (
+    "Backups do not read paths of the node: keep the data in a named volume, or save a dump with "
+    f"--backup-command. The service label {NO_BACKUP_LABEL}=PATH says that the mount at PATH needs none"
 )
 VOLUMES_SHOWN_MAX = 100
 """In the status of a backup."""
@@ -36,6 +42,19 @@ def data_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the service's volumes that need a backup, unless they are `without_data`."""
     mounts = local_mounts(service.spec.task_template)
     return _names(service, [m for m in mounts if not m.read_only and needs_backup(service.spec, m.target)])
+
+
+def unsaved_paths(spec: pb.ServiceSpec) -> list[str]:
+    """Returns the paths of the node in which the service may keep data. Only a dump can save that."""
+    if dump_command(spec.backup):
+        return []
+    paths = (each for each in storages(spec.task_template) if each.is_path)
+    return sorted({each.source for each in paths if needs_backup(spec, each.target)})
+
+
+def describe_paths(paths: Collection[str]) -> str:
+    """Returns a text like "the node's paths /srv/a, /srv/b"."""
+    return f"the node's {plural(len(paths), 'path')} {', '.join(paths)}"
 
 
 def without_data(folders: Iterable[pb.ProjectFolder]) -> set[str]:
@@ -77,6 +96,12 @@ def unsaved_volumes(
 def unsaved_warnings(unsaved: dict[str, list[str]]) -> list[str]:
     lines = [f"no backup of the {describe_volumes(names)} of {service}" for service, names in unsaved.items()]
     return [*lines[:-1], f"{lines[-1]}.\n{ADVICE}"] if lines else []
+
+
+def unsaved_path_warnings(services: Iterable[pb.Service]) -> list[str]:
+    unsaved = sorted((service.spec.name, unsaved_paths(service.spec)) for service in services)
+    lines = [f"no backup of {describe_paths(paths)} of {service}" for service, paths in unsaved if paths]
+    return [*lines[:-1], f"{lines[-1]}.\n{PATH_ADVICE}"] if lines else []
 
 
 def inner_volumes(spec: pb.ServiceSpec, task: pb.Task) -> Iterator[tuple[str, str]]:

@@ -8,13 +8,36 @@ from dataclasses import dataclass
 LINE_BYTES_MAX = 4 << 20
 """Dumps put a longer row on a line of its own, so its start is enough."""
 TABLES_MAX = 200_000
+HEAD_BYTES = 256 << 10
+"""So much of a dump's start is searched for its settings, and for its kind."""
 _END_BYTES = 1000
+_COMMENTS = re.compile(rb"(?:--.*\n|\n)*")
+# Of pg_dumpall, pg_dump, mariadb-dump and mysqldump, and of the accounts in a dump of `database:`.
+_SQL_DUMP = re.compile(
+    rb"^(-- (PostgreSQL database (cluster )?|MariaDB |MySQL )dump\b|USE mysql;$)", re.MULTILINE
+)
 _NAME = rb'(?:"[^"]*"|[^ "])+'
 _COPY = re.compile(rb"COPY (%b) .*FROM stdin;" % _NAME)
 _MYSQL_TABLE = re.compile(rb"-- Dumping data for table (`.*`)")
 _SQL_ERROR = re.compile(rb"(psql:\S* )?(ERROR|FEHLER|ERREUR|ERRORE)\b")
 # What a new server has already: the dump goes on to set them up all the same.
 _HARMLESS = re.compile(rb'ERROR: +((role|database) ".*" already exists|current user cannot be dropped)$')
+
+
+def leading_comments(head: bytes) -> bytes:
+    """Returns the comments before a dump's first statement, which have the server's settings."""
+    found = _COMMENTS.match(head)
+    return found[0] if found else b""
+
+
+def is_plain_sql(head: bytes) -> bool:
+    """Whether a dump that begins so is the text of a known program, to which comments can be added."""
+    # Archives have the same words inside.
+    return (
+        head.startswith((b"--", b"/*", b"USE mysql;"))
+        and b"\0" not in head[:512]
+        and bool(_SQL_DUMP.search(head))
+    )
 
 
 class _Lines:
@@ -39,6 +62,8 @@ class Table:
     """The dump's own line that selects the table's database."""
     name: bytes
     """As the dump quotes it."""
+    has_history: bool = False
+    """Whether MariaDB keeps the former versions of its rows, which a dump has too."""
     rows: int = 0
 
 
@@ -52,6 +77,7 @@ class DumpContents(_Lines):
         self._is_postgres = database == "postgres"
         self._selection = b""
         self._is_announced = False
+        self._has_history = False
         self._table: Table | None = None
 
     def feed(self, data: bytes) -> None:
@@ -64,7 +90,8 @@ class DumpContents(_Lines):
         for table in self.tables:
             if table.selection != selection:
                 lines.append(selection := table.selection)
-            lines.append(b"SELECT COUNT(*) FROM %b;" % table.name)
+            versions = b" FOR SYSTEM_TIME ALL" if table.has_history else b""
+            lines.append(b"SELECT COUNT(*) FROM %b%b;" % (table.name, versions))
         return b"\n".join([*lines, b""])
 
     def _take(self, line: bytes) -> None:
@@ -81,9 +108,12 @@ class DumpContents(_Lines):
             self._selection = line
         elif line.startswith(b"-- Data for Name: "):
             self._is_announced = True
+        elif line.startswith(b") ENGINE=") and not self._is_postgres:
+            # The table's comment comes first, and may say anything.
+            self._has_history = b" WITH SYSTEM VERSIONING" in line.rpartition(b"'")[2]
         elif found := (self._is_announced and _COPY.fullmatch(line)) or _MYSQL_TABLE.fullmatch(line):
             self._is_announced = False
-            self._table = Table(self._selection, found[1])
+            self._table = Table(self._selection, found[1], self._has_history)
             if len(self.tables) < TABLES_MAX:
                 self.tables.append(self._table)
 

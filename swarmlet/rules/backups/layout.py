@@ -49,6 +49,11 @@ def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
     return snapshot
 
 
+def format_time(snapshot: pb.BackupSnapshot) -> str:
+    """Returns the time as lists show it, and as --at takes it."""
+    return f"{snapshot.time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}"
+
+
 def newest(snapshots: Iterable[pb.BackupSnapshot], at: datetime | None) -> pb.BackupSnapshot | None:
     """Returns the last snapshot that began up to that time, in whole seconds as lists show it."""
     old_enough = (each for each in snapshots if at is None or each.time.seconds <= at.timestamp())

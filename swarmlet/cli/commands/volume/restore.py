@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable, Generator, Mapping
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -9,9 +12,10 @@ import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.volume.transfer import node_flag, replica_flag, wait_for_users
+from swarmlet.cli.commands.volume.upload import Upload
 from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.framework.command import Command, Flag
-from swarmlet.cli.framework.completion import names
+from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.framework.flags import quiet_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
@@ -22,6 +26,13 @@ from swarmlet.util.quantities import parse_moment
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
 
+    Responses = Generator[pb.RestoreVolumeResponse, None, None]
+
+POLL_SECONDS = 0.25
+SETTLE_SECONDS = 1.0
+"""For the leader to learn that a call has ended: until then it may still begin the replacement."""
+MOVE_TIMEOUT_SECONDS = 180.0
+
 at_flag = click.option(
     "--at",
     type=Flag("time", lambda text: parse_moment(text.replace(" UTC", "Z"), datetime.now(UTC))),
@@ -29,9 +40,28 @@ at_flag = click.option(
     "(default: the newest)",
 )
 
+origin_flag = click.option(
+    "--origin",
+    metavar="hostname",
+    default="",
+    help="Whose backup to use, if each node has its own copy",
+)
+
 
 @click.command("restore", cls=Command, usage="[OPTIONS] VOLUME", completes=names("volumes"))
 @at_flag
+@click.option("--command", default="", help="With --into or --file: the command that reads the dump")
+@click.option(
+    "--database",
+    default="",
+    help="With --into or --file: the kind of the dump, if no service says it (postgres, mariadb, mysql)",
+)
+@click.option(
+    "--file",
+    metavar="file",
+    shell_complete=for_flag(files),
+    help='Load this dump instead of a backup; "-" is standard input. It may be compressed with gzip',
+)
 @click.option(
     "--from",
     "kept_name",
@@ -39,61 +69,186 @@ at_flag = click.option(
     default="",
     help="Return to the former data that a restore has kept in this volume, instead of a backup",
 )
-@node_flag("The node that gets the data (default: the volume's, or another if that one is gone)")
 @click.option(
-    "--origin",
-    metavar="hostname",
-    default="",
-    help="Whose backup to use, if each node has its own copy (default: that of --node)",
+    "--into",
+    metavar="name",
+    shell_complete=for_flag(names("volumes")),
+    help="Leave VOLUME alone, and restore its backup into this service or volume, which may be new",
 )
+@node_flag("The node that gets the data (default: the volume's, or another if that one is gone)")
+@origin_flag
 @quiet_flag
 @replica_flag
 @wait_timeout_flag
 @click.pass_obj
 def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
-    """Replace a volume's data by that of a backup
+    """Replace a volume's data by that of a backup, or make a copy beside it
 
     Fills a new volume while the services keep running, and then restarts them on it. The present data is kept
-    as a superseded copy. If the filling fails or is interrupted, nothing has changed.
+    as a superseded copy. If the filling fails or is interrupted, nothing has changed. The accounts of a
+    database keep the passwords that they have in the service that gets the data.
     """
+    _check_flags(given)
     client = options.connect()
     request = pb.RestoreVolumeRequest(
         name=args[0], replica=given["replica"], node=given["node"], origin=given["origin"], at=given["at"]
     )
     request.kept_name = given["kept_name"]
-    result = restore_volume(client, request)
-    wait_for_users(client, result.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
+    if given["into"] is None and given["file"] is None:
+        responses = _restore_responses(client, request)
+    else:
+        responses = _load_responses(client, request, given)
+    result = _follow(client, responses)
+    try:
+        if not result.is_unanswered:
+            wait_for_users(client, result.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
+    except BaseException:
+        _print_result(result, is_serving=False)
+        raise
+    _conclude(result)
 
 
 def restore_volume(client: Client, request: pb.RestoreVolumeRequest) -> pb.RestoreVolumeResponse:
     """Prints the progress, and returns the result. Raises CliError."""
-    has_begun = False
-    responses = client.stream(client.control.RestoreVolume, lambda: request, may_repeat=lambda: not has_begun)
-    response: pb.RestoreVolumeResponse
-    try:
-        for response in responses:
-            if response.is_done:
-                _print_result(response)
-                return response
-            has_begun, snapshot = True, response.snapshot
-            click.echo(
-                f"Restoring {', '.join(response.volumes)} on {response.hostname} from the "
-                f"{'dump' if snapshot.kind == 'dump' else 'backup'} of "
-                f"{snapshot.time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC ({format_size(snapshot.size_bytes, 3)})"
-            )
-    except DaemonError as error:
-        if not has_begun or error.code.name not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
-            raise
-    raise CliError(
-        f"the restore of volume {request.name} was interrupted, because a manager was lost: run it again. "
-        "The volume has its former data, unless the restored data was complete"
+    result = _follow(client, _restore_responses(client, request))
+    _conclude(result)
+    return result
+
+
+def _check_flags(given: Mapping[str, Any]) -> None:
+    if given["into"] == "" or given["file"] == "":
+        # Most likely a variable that is not set. Without the flag, the original would be replaced.
+        raise CliError("--into and --file need a name")
+    sources = [given["into"], given["file"], given["kept_name"]]
+    if sum(map(bool, sources)) > 1:
+        raise CliError("give only one of --into, --file and --from")
+    if given["file"] and (given["at"] or given["origin"] or given["replica"]):
+        raise CliError("--file takes no backup, so it cannot be combined with --at, --origin or --replica")
+    if (given["database"] or given["command"]) and not (given["into"] or given["file"]):
+        raise CliError("--database and --command need --into or --file")
+
+
+def _restore_responses(client: Client, request: pb.RestoreVolumeRequest) -> Responses:
+    return _once(client, client.control.RestoreVolume, lambda: request)
+
+
+def _load_responses(client: Client, backup: pb.RestoreVolumeRequest, given: Mapping[str, Any]) -> Responses:
+    request = pb.LoadVolumeRequest(
+        name=given["into"] or backup.name,
+        node=backup.node,
+        database=given["database"],
+        restore_command=given["command"],
+    )
+    if given["into"]:
+        request.backup.CopyFrom(backup)
+        return _once(client, client.control.LoadVolume, lambda: iter([request]))
+    upload = Upload(given["file"])
+    request.size_bytes = upload.size_bytes
+    return upload.responses(
+        client, client.control.LoadVolume, request, pb.LoadVolumeRequest(is_complete=True)
     )
 
 
-def _print_result(result: pb.RestoreVolumeResponse) -> None:
-    warn(result.warnings, "WARNING: ")
+def _once(client: Client, method: Callable[..., Any], send_request: Callable[[], Any]) -> Responses:
+    """Yields the responses of a call that is not repeated once it has begun."""
+    has_begun = False
+    responses = client.stream(method, send_request, may_repeat=lambda: not has_begun)
+    try:
+        for response in responses:
+            has_begun = True
+            yield response
+    finally:
+        responses.cancel()
+
+
+def _follow(client: Client, responses: Responses) -> pb.RestoreVolumeResponse:
+    """Prints the plan, and returns the result. Raises CliError, which says what data the volumes have."""
+    plan = None
+    reason = "the restore was interrupted, because a manager was lost"
+    try:
+        with closing(responses):
+            for response in responses:
+                if response.is_done:
+                    warn(response.warnings, "WARNING: ")
+                    return response
+                plan = response
+                click.echo(
+                    f"Restoring {', '.join(plan.volumes)} on {plan.hostname} from {_source(plan.snapshot)}"
+                )
+    except KeyboardInterrupt:
+        if plan is not None:
+            warn([_live_data(client, plan)])
+        raise
+    except CliError as error:
+        if plan is None:
+            raise
+        if not isinstance(error, DaemonError) or error.code.name not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
+            reason = str(error)
+    raise CliError(reason if plan is None else f"{reason}\n{_live_data(client, plan)}")
+
+
+def _source(snapshot: pb.BackupSnapshot) -> str:
+    if not snapshot.id:
+        return "the file"
+    return (
+        f"the {'dump' if snapshot.kind == 'dump' else 'backup'} of "
+        f"{snapshot.time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC ({format_size(snapshot.size_bytes, 3)})"
+    )
+
+
+def _live_data(client: Client, plan: pb.RestoreVolumeResponse) -> str:
+    """Says which data the volumes have, after a restore that has given no result."""
+    # Without a move, as for a node's own copy, the swarm has no record of the replacement.
+    if plan.move_id:
+        with suppress(CliError):
+            moves = _ended_moves(client, plan)
+            return "\n".join(_describe_data(name, moves.get(name), plan.hostname) for name in plan.volumes)
+    return (
+        f"It is not known which data {', '.join(plan.volumes)} has. It was replaced only if "
+        '"swarmlet volume ls" shows a new superseded copy of it; otherwise run the restore again.'
+    )
+
+
+def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb.VolumeMove]:
+    """Returns the restore's moves by volume, once they have ended: any leader finishes one that has begun."""
+    from swarmlet.rules.volumes import is_moving
+
+    started_at = time.monotonic()
+    while (waited_seconds := time.monotonic() - started_at) < MOVE_TIMEOUT_SECONDS:
+        claims = [
+            copy.claim for copy in client.find(pb.Volume) if copy.claim.move.operation_id == plan.move_id
+        ]
+        has_ended = not any(map(is_moving, claims)) if claims else waited_seconds >= SETTLE_SECONDS
+        if has_ended:
+            return {claim.spec.name: claim.move for claim in claims}
+        time.sleep(POLL_SECONDS)
+    raise CliError("the volume is still being replaced")
+
+
+def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
+    if move is None:
+        return f"Volume {name} is unchanged: to restore it, run the command again."
+    if move.state != pb.VOLUME_MOVE_STATE_DONE:
+        return f"The replacement of volume {name} has failed, so run the command again: {move.error}"
+    is_here = move.source_hostname == hostname
+    former = f"in {move.kept_as}" if is_here else f"on {move.source_hostname}"
+    return f"Volume {name} has the restored data, on {hostname}. Any former data is kept {former}."
+
+
+def _conclude(result: pb.RestoreVolumeResponse) -> None:
+    _print_result(result, is_serving=not result.is_unanswered)
+    if result.is_unanswered:
+        raise CliError('the database does not answer on the restored data: see "swarmlet service logs"')
+
+
+def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None:
     for name in result.volumes:
-        click.echo(f"Volume {name} is restored on {result.hostname}.")
+        if is_serving:
+            click.echo(f"Volume {name} is restored on {result.hostname}.")
+        else:
+            click.echo(
+                f"Volume {name} has the restored data on {result.hostname}, but its services are not ready."
+            )
     for copy in result.kept:
         if copy.is_current:
             click.echo(f"The former data is kept in {copy.name} on {copy.hostname}.")

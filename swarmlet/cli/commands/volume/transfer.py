@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-import threading
-from collections.abc import Collection, Iterator
-from pathlib import Path
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.cli import pb
+from swarmlet.cli.commands.volume.upload import Upload
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import by_position, files, for_flag, names
@@ -25,8 +23,6 @@ from swarmlet.rules.convergence.timeout import WaitTimeout
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
     from swarmlet.cli.output.screen import Display
-
-_GZIP_MAGIC = b"\x1f\x8b"
 
 replica_flag = click.option(
     "--replica",
@@ -80,44 +76,15 @@ def import_archive(
     options: GlobalOptions, args: tuple[str, ...], node: str, allow_outside_links: bool
 ) -> None:
     """Make a new volume from a tar archive, which may be compressed with gzip"""
-    import gzip
-    import zlib
-
     name, source = args
     client = options.connect()
-    is_ready = threading.Event()
-    errors: list[str] = []
-
-    def requests(file: Any, is_ready: threading.Event) -> Iterator[pb.ImportVolumeRequest]:
-        """Runs in a thread of its own. Reads nothing before the node is ready, so it can be repeated."""
-        yield pb.ImportVolumeRequest(name=name, node=node, allows_outside_links=allow_outside_links)
-        is_ready.wait()
-        try:
-            archive = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(_GZIP_MAGIC) else file
-            while chunk := archive.read(TRANSFER_CHUNK_BYTES):
-                yield pb.ImportVolumeRequest(data=chunk)
-        except (OSError, EOFError, zlib.error) as error:
-            errors.append(f"cannot read {source}: {error}")
-            responses.cancel()
-
-    def attempt() -> Iterator[pb.ImportVolumeRequest]:
-        nonlocal is_ready
-        is_ready = threading.Event()
-        return requests(file, is_ready)
-
-    try:
-        # Never closed: the thread may still be reading when the node refuses.
-        file = os.fdopen(os.dup(0), "rb") if source == "-" else Path(source).open("rb")  # noqa: SIM115
-    except OSError as error:
-        raise CliError(f"cannot read {source}: {error.strerror}") from None
-    responses = client.stream(client.control.ImportVolume, attempt, may_repeat=lambda: not is_ready.is_set())
-    for response in responses:
-        is_ready.set()
+    request = pb.ImportVolumeRequest(name=name, node=node, allows_outside_links=allow_outside_links)
+    for response in Upload(source).responses(client, client.control.ImportVolume, request):
         warn(filter(None, [response.warning]), "WARNING: ")
         if response.is_done:
             click.echo(name)
             return
-    raise CliError(errors[0] if errors else "the import was interrupted")
+    raise CliError("the import was interrupted")
 
 
 @click.command(

@@ -1,0 +1,80 @@
+"""Which passwords a restored database has, and what the user is told about its accounts. Pure.
+
+The accounts are the dump's. But a restore must neither lock out the applications that log in now, nor revive
+a password that was changed, nor give a copy the passwords of production. So an account keeps the password
+that it has in the service's running server. Only hashes are read. They are salted, so two of them are known
+to be of the same password only if one is a copy of the other.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from swarmlet.util.plurals import plural
+
+_LINE = re.compile(rb"^account ((?:[0-9a-fA-F]{2})+) ([01]) ([0-9a-fA-F]*)$", re.MULTILINE)
+_NAMES_MAX = 20
+_REMOVED = "the restored database lacks the {}, as the dump does"
+_TAKEN_OVER = "the password in the dump now also works here, for the {}"
+_PRESENT = "the present password stays, and differs from the backup's, for the {}"
+_INITIAL = "the service's variables have set the password, which may differ from the backup's, for the {}"
+
+
+class Account(NamedTuple):
+    password: str
+    """The hash, in hexadecimal."""
+    is_of_variables: bool
+    """Whether the image's variables have made it, and no init script."""
+
+
+Accounts = Mapping[str, Account]
+"""By their names, in hexadecimal."""
+
+
+def parse_accounts(output: bytes) -> Accounts:
+    """Reads a script's lines of the form "account NAME IS_OF_VARIABLES PASSWORD"."""
+    return {
+        name.decode(): Account(password.decode(), is_of_variables == b"1")
+        for name, is_of_variables, password in _LINE.findall(output)
+    }
+
+
+def kept_passwords(running: Accounts, new: Accounts, *, is_copy: bool) -> Accounts:
+    """Returns the accounts whose passwords replace the dump's. `new` are those of the new, empty server.
+
+    Init scripts run only once, so few people keep them current: the service's own backup knows better.
+    """
+    initial = {
+        name: each for name, each in new.items() if each.password and (is_copy or each.is_of_variables)
+    }
+    return {**initial, **running}
+
+
+def load_input(kept: Accounts) -> bytes:
+    """Returns what a `load` script reads before the dump."""
+    return "".join(f"{name} {each.password}\n" for name, each in kept.items()).encode() + b"\n"
+
+
+def account_warnings(
+    *, dumped: Accounts, restored: Accounts, running: Accounts, kept: Accounts, is_copy: bool
+) -> list[str]:
+    """Names the accounts that log in otherwise than the dump, or the running server, would suggest."""
+    differing = {name for name in dumped.keys() & kept.keys() if dumped[name].password != kept[name].password}
+    removed = running.keys() - restored.keys()
+    taken_over = {name for name in dumped.keys() - kept.keys() if dumped[name].password}
+    findings = {_REMOVED: removed}
+    if is_copy:
+        # That a copy's own passwords differ is what the user wants.
+        findings[_TAKEN_OVER] = taken_over
+    else:
+        findings[_PRESENT] = differing & set(running)
+        findings[_INITIAL] = differing - set(running)
+    return [text.format(_describe(names)) for text, names in findings.items() if names]
+
+
+def _describe(names: Collection[str]) -> str:
+    shown = sorted(bytes.fromhex(name).decode(errors="replace") for name in names)[:_NAMES_MAX]
+    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+    return f"{plural(len(names), 'account')} {', '.join(shown)}{more}"
