@@ -52,6 +52,7 @@ nav:
           - how-to/volumes.md
           - how-to/backups.md
           - how-to/restore.md
+          - how-to/copies.md
       - Servers:
           - how-to/remote.md
           - how-to/servers.md

@@ -4,7 +4,7 @@
 #   tools/debian_root.sh trixie          prints where it is, and makes it first if there is none
 #   tools/debian_root.sh trixie-server   a new server for tests of `node add`: with systemd, sshd and sudo;
 #                                        the packages of an engine are only in apt's cache
-#   tools/debian_root.sh sid-timescale   no engine, but PostgreSQL with TimescaleDB, for tests of dumps
+#   tools/debian_root.sh sid-timescale   no engine, but PostgreSQL with TimescaleDB and pg_cron, for tests of dumps
 #
 # It is kept outside of the checkout; remove it to have it made anew. Needs root and debootstrap. The
 # packages come from where apt has this machine's own.
@@ -39,7 +39,7 @@ if [ ! -d "$root" ]; then
   # Until Debian 12 the engine's package has the client too.
   [ "$release" = bookworm ] || packages=$packages,docker-cli
   [ "$1" != "$release-server" ] || packages=systemd,dbus,openssh-server,sudo,iproute2,python3,docker-cli
-  [ "$1" != "$release-timescale" ] || packages=postgresql-18-timescaledb
+  [ "$1" != "$release-timescale" ] || packages=postgresql-18-timescaledb,postgresql-18-cron
   rm -rf "$root.new"
   # In a mount namespace, with which everything that it mounts goes, also when it fails.
   unshare --mount debootstrap --variant=minbase --include="$packages" "$release" "$root.new" "$from" \

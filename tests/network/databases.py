@@ -17,6 +17,18 @@ from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import postgres
 
 INSTALLED = Path("/var/cache/swarmlet")
+NEW_POSTGRES = "postgres-new"
+"""The programs of version 18, where the other images have Debian's."""
+_POSTGRES_PROGRAMS = (
+    "postgres",
+    "initdb",
+    "pg_ctl",
+    "psql",
+    "pg_dump",
+    "pg_dumpall",
+    "pg_restore",
+    "pg_isready",
+)
 _START = """#!/bin/bash
 set -e
 shopt -s nullglob
@@ -25,7 +37,7 @@ setting() { local file=$1_FILE; if [ -n "${!file}" ]; then cat "${!file}"; else 
 """
 _POSTGRES_ENTRY = """
 if [ ! -e $PGDATA/PG_VERSION ]; then
-  export PGUSER=$POSTGRES_USER PGPASSWORD=$(setting POSTGRES_PASSWORD)
+  export PGUSER=${POSTGRES_USER:-postgres} PGPASSWORD=$(setting POSTGRES_PASSWORD)
   initdb -U $PGUSER --pwfile <(echo "$PGPASSWORD") --no-sync $POSTGRES_INITDB_ARGS
   echo "host all all all scram-sha-256" >>$PGDATA/pg_hba.conf
   pg_ctl -w -o "-h ''" start
@@ -100,23 +112,27 @@ def _postgres_image(volume, data):
 
 
 def image(name):
-    """`postgres` has the paths of the official image up to 17, `postgres18` the later ones."""
+    """`postgres` has the paths of the official image up to 17; its other two have the later ones."""
     if name == "postgres":
         return _postgres_image("/var/lib/postgresql/data", "/var/lib/postgresql/data")
-    if name == "postgres18":
+    if name in ("postgres18", NEW_POSTGRES):
         later = _postgres_image("/var/lib/postgresql", "/var/lib/postgresql/18/docker")
         later.variables["PG_MAJOR"] = "18"
+        if name == NEW_POSTGRES:
+            later.variables["PATH"] = f"/usr/local/bin:/usr/bin:/bin:{INSTALLED}/postgres/bin"
         return later
     server = "mariadbd" if name == "mariadb" else "mysqld"
     return Image(name, server, "/var/lib/mysql", {"DATA": "/var/lib/mysql", "OWNER": "mysql"})
 
 
 def write_root(kind, file: Path) -> None:
-    """Writes the root file system of one of the three. Raises EngineMissing."""
-    files, texts = {"postgres": _postgres, "mariadb": _mariadb, "mysql": _mysql}[kind]()
+    """Writes the root file system of one of the three, or of NEW_POSTGRES. Raises EngineMissing."""
+    files, texts = {"postgres": _postgres, NEW_POSTGRES: _new_postgres, "mariadb": _mariadb, "mysql": _mysql}[
+        kind
+    ]()
     files |= {f"/usr/bin/{name}": shutil.which(name) for name in ("bash", "setpriv", "sed", "find")}
     if scripts := os.environ.get("SWARMLET_TEST_ENTRY_SCRIPTS"):
-        files |= {f"/usr/local/bin/{each.name}": each for each in Path(scripts, kind).iterdir()}
+        files |= {f"/usr/local/bin/{each.name}": each for each in Path(scripts, image(kind).kind).glob("*")}
     for program in [Path(source) for source in files.values() if Path(source).is_file()]:
         linked = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
         for library in map(os.path.normpath, re.findall(r"(/\S+) \(0x", linked)):
@@ -159,12 +175,27 @@ def write_root(kind, file: Path) -> None:
 def _postgres():
     binaries = postgres.programs()
     sample = Path(f"/usr/share/postgresql/{binaries.parent.name}/postgresql.conf.sample")
-    programs = ("postgres", "initdb", "pg_ctl", "psql", "pg_dump", "pg_dumpall", "pg_restore", "pg_isready")
     paths = [
-        *(binaries / name for name in programs),
+        *(binaries / name for name in _POSTGRES_PROGRAMS),
         *(binaries.parent / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")),
         f"/usr/share/postgresql/{binaries.parent.name}",
         "/usr/share/zoneinfo/UTC",
+        "/usr/lib/locale/C.utf8",
+    ]
+    return {str(path): path for path in paths}, {
+        str(sample): sample.read_text() + "listen_addresses = '*'\n",
+        "/usr/local/bin/docker-entrypoint.sh": _START + _POSTGRES_ENTRY,
+    }
+
+
+def _new_postgres():
+    prefix = _installed("postgres")
+    sample = prefix / "share/postgresql.conf.sample"
+    paths = [
+        *(prefix / "bin" / name for name in _POSTGRES_PROGRAMS),
+        *(prefix / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")),
+        *(path for path in (prefix / "share").iterdir() if path.is_file() and path != sample),
+        *(prefix / "share" / name for name in ("extension", "timezonesets", "tsearch_data", "zoneinfo/UTC")),
         "/usr/lib/locale/C.utf8",
     ]
     return {str(path): path for path in paths}, {

@@ -215,7 +215,9 @@ def test_every_row_comes_back_and_the_present_password_works(site, name):
 
         output = db.restore()
 
-        assert "WARNING" not in output and "Grüße 🙂" in saved and db.sql(everything) == saved
+        assert "Grüße 🙂" in saved and db.sql(everything) == saved
+        changed = "account boss" if is_postgres else "accounts app@%, root@localhost"
+        assert output.count("WARNING") == 1 and f"differs from the backup's, for the {changed}\n" in output
         users, orders = (
             int(db.sql(f"SELECT COUNT(*) FROM {t} WHERE id >= 1000")) for t in ("users", "orders")
         )
@@ -247,7 +249,7 @@ def test_a_rehearsal_fails_for_a_truncated_dump_and_an_empty_one(site, tmp_path)
         db.run("backup", "now", "db")
         db.run("backup", "export", "--output", str(tmp_path / "dump"), "db")
         dump = (tmp_path / "dump").read_bytes()
-        assert dump == site.saved("/db.dump")
+        assert dump.startswith(b"-- WARNING: ") and dump.endswith(site.saved("/db.dump"))
 
         for content in (dump[: dump.index(b"\n250\t50\n") + 1], b"\n"):
             db.plant_dump(content)

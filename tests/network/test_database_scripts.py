@@ -11,7 +11,13 @@ from pathlib import Path
 import pytest
 
 from swarmlet.rules.backups.accounts import account_warnings, kept_passwords, load_input, parse_accounts
-from swarmlet.rules.backups.databases import DATABASES, asks_for_restart, for_target, in_shell, reported_warnings
+from swarmlet.rules.backups.databases import (
+    DATABASES,
+    asks_for_restart,
+    for_target,
+    in_shell,
+    reported_warnings,
+)
 from swarmlet.rules.backups.dump_text import DumpContents, leading_comments
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
@@ -20,7 +26,10 @@ from tests.network.databases import INSTALLED
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(600)]
 
 TIMESCALE_ROOT = INSTALLED / "debian/sid-timescale"
-IN_ROOT = 'for each in dev proc tmp; do mount --rbind /$each "$0/$each"; done; exec chroot --userspec=postgres "$0" "$@"'
+IN_ROOT = """
+for each in dev proc tmp; do mount --rbind /$each "$0/$each"; done
+exec chroot --userspec=postgres "$0" "$@"
+"""
 
 
 class Server:
@@ -36,7 +45,9 @@ class Server:
 
     def run(self, *command, stdin=b"", fails=False, **variables):
         environment = {**self.environment, **variables}
-        done = subprocess.run([*self.prefix, *command], input=stdin, env=environment, cwd="/", capture_output=True)
+        done = subprocess.run(
+            [*self.prefix, *command], input=stdin, env=environment, cwd="/", capture_output=True
+        )
         assert bool(done.returncode) == fails, done.stderr.decode()
         return done.stderr if fails else done.stdout
 
@@ -133,10 +144,16 @@ class Mysql(Server):
             "MYSQL_USER": "app",
         }
         common = ["--no-defaults", f"--basedir={prefix}", f"--datadir={self.data}", "--user=root"]
-        common += ["--performance-schema=OFF", "--innodb-buffer-pool-size=32M", "--innodb-flush-method=nosync"]
+        common += [
+            "--performance-schema=OFF",
+            "--innodb-buffer-pool-size=32M",
+            "--innodb-flush-method=nosync",
+        ]
         if name == "mariadb":
             common.append("--innodb-log-file-size=8M")
-            self.run("mariadb-install-db", *common, "--auth-root-authentication-method=normal", "--skip-test-db")
+            self.run(
+                "mariadb-install-db", *common, "--auth-root-authentication-method=normal", "--skip-test-db"
+            )
         else:
             common += ["--mysqlx=OFF", "--secure-file-priv=NULL"]
             self.run("mysqld", *common, "--initialize-insecure")
@@ -213,7 +230,9 @@ def test_without_a_running_server_only_the_variables_override_the_backup(new_ser
 
     (warning,) = restored.restore(lost.script("dump"))
 
-    assert "variables have set the password" in warning and restored.admin in warning and "report" not in warning
+    assert (
+        "variables have set the password" in warning and restored.admin in warning and "report" not in warning
+    )
     restored.log_in(restored.admin, "second")
     restored.log_in("report", "saved")
 
@@ -259,10 +278,8 @@ def test_settings_and_login_rules_of_postgres_come_back(new_server, name):
     restored.log_in("banned", "word", fails=True)
 
 
-def test_pg_cron_loads_and_its_jobs_wait_for_the_restart(new_server):
-    live = new_server("postgres")
-    if not (postgres.programs().parent / "lib/pg_cron.so").exists():
-        pytest.skip("not installed: pg_cron; .ci/run --all installs it")
+def test_pg_cron_loads_although_its_worker_reconnects(new_server):
+    live = new_server("timescale")
     live.sql("ALTER SYSTEM SET shared_preload_libraries = pg_cron")
     live.stop()
     live.start()
@@ -274,7 +291,7 @@ def test_pg_cron_loads_and_its_jobs_wait_for_the_restart(new_server):
         CREATE FUNCTION slow(int) RETURNS bool LANGUAGE sql AS 'SELECT pg_sleep(2) IS NOT NULL';
         CREATE TABLE delay (n int CHECK (slow(n))); INSERT INTO delay VALUES (1);"""
     )
-    restored = new_server("postgres")
+    restored = new_server("timescale")
 
     assert restored.restore(live.script("dump"), live) == []
 

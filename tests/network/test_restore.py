@@ -242,7 +242,11 @@ def test_the_next_restore_works_after_a_loss_during_one(shop, lost):
         else:
             lab.lab("kill", leader if lost == "leader" else target)
             output = interrupted.communicate(timeout=120)[0]
-            assert interrupted.returncode == 1 and ("run it again" if lost == "leader" else target) in output
+            assert (
+                interrupted.returncode == 1
+                and ("a manager was lost" if lost == "leader" else target) in output
+            )
+            assert "Volume shop_data is unchanged" in output
     lab.mend()
 
     assert shop.rows() == rows
@@ -250,6 +254,7 @@ def test_the_next_restore_works_after_a_loss_during_one(shop, lost):
     lab.until(
         lambda: "run" not in shop.on(target, "docker ps --format '{{.Names}}'"), "the one-off task gone"
     )
+    lab.until(lambda: not shop.leftovers(), "the half-filled volume removed", timeout=120)
     shop.restore("--node", target, "shop_data")
     assert shop.rows() == ["1", "2"] and shop.leftovers() == []
 

@@ -58,7 +58,7 @@ class ScratchVolumes:
         view = self._store.view
         with self._store.watching(_reports_scratch) as watcher:
             while True:
-                names = [name for name in map(str, view.nodes.index_keys("volume")) if _is_scratch(name)]
+                names = sorted(filter(_is_scratch, map(str, view.nodes.index_keys("volume"))))
                 for name in names:
                     if not self._locks[name].locked():
                         await self._remove_if_abandoned(name)

@@ -57,8 +57,8 @@ require_own() {
 }
 # Reads the passwords before a dump, and prints SQL that adds them to this table.
 insert_passwords() {
-  while IFS=' ' read -r account password && [ -n "$account" ]; do
-    echo "INSERT INTO $1 VALUES ('$account', '$password');"
+  while IFS=' ' read -r kept_name kept_password && [ -n "$kept_name" ]; do
+    echo "INSERT INTO $1 VALUES ('$kept_name', '$kept_password');"
   done
 }
 """

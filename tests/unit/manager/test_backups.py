@@ -453,6 +453,18 @@ def test_data_without_a_backup_is_a_problem_in_a_swarm_with_a_repository():
     assert problems(a_cluster(), service) == []
 
 
+def test_a_path_of_the_node_without_a_backup_is_a_problem_until_it_needs_none():
+    service, cluster = a_database(), a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_BIND, source="/srv/a", target="/a"
+    )
+    assert problems(cluster, service) == [("warning", "db has data without a backup")]
+
+    service.spec.labels["swarmlet.no-backup"] = "/a"
+
+    assert problems(cluster, service) == []
+
+
 def test_a_project_s_folder_needs_a_backup_once_a_task_has_written_to_it():
     service, cluster, node = (
         a_database(),

@@ -206,3 +206,29 @@ def test_comment_after_a_credential_is_refused(run, repository, value):
 @pytest.mark.parametrize("value", ["a#b", "'a # b'", """'"correct horse"  # noted'"""])
 def test_number_sign_may_be_part_of_a_password(run, repository, value):
     run("secret update backups -", stdin=SECRET.replace("one", value))
+
+
+def test_a_path_of_the_node_is_named_as_lacking_a_backup(run, repository):
+    binds = ("/srv/blog,target=/data", "/srv/conf,target=/conf,readonly", "/var/log,target=/logs")
+    mounts = " ".join(f"--mount type=bind,source={bind}" for bind in binds)
+    run(f"service create --detach --name blog {mounts} mariadb")
+
+    assert "no backup of the node's path /srv/blog of blog." in run("backup ls")
+    assert "keep the data in a named volume" in run("backup now blog", fails=True)
+
+    run(f"service update --detach {DAILY} --backup-command dump blog")
+    assert "no backup" not in run("backup ls")
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        ("--into ''", "need a name"),
+        ("--into copy --from old", "only one of"),
+        ("--file dump.sql --at 1h", "takes no backup"),
+        ("--database postgres", "need --into or --file"),
+        ("--file /nowhere/dump.sql", "cannot read /nowhere/dump.sql"),
+    ],
+)
+def test_flags_of_a_restore_that_contradict_each_other_are_refused(run, flags, error):
+    assert error in run(f"volume restore {flags} data", fails=True)

@@ -1,16 +1,26 @@
-"""What `volume restore` says about the copies that it keeps."""
+"""What `volume restore` says about the copies that it keeps, and about the data that is in use."""
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
+
+import pytest
 
 from swarmlet.api import pb
+from swarmlet.cli.commands.volume import restore
 from swarmlet.cli.commands.volume.restore import restore_volume
+from swarmlet.cli.errors import CliError
 
 KEPT = "data.superseded-20260301-120000"
 
 
+def a_client(*responses):
+    stream = MagicMock()
+    stream.__iter__.return_value = responses
+    return Mock(stream=Mock(return_value=stream))
+
+
 def output_for(capsys, *kept):
     result = pb.RestoreVolumeResponse(is_done=True, hostname="b", volumes=["data-2", "data"], kept=kept)
-    restore_volume(Mock(stream=Mock(return_value=[result])), pb.RestoreVolumeRequest(name="data"))
+    restore_volume(a_client(result), pb.RestoreVolumeRequest(name="data"))
     return capsys.readouterr().out
 
 
@@ -27,3 +37,34 @@ def test_older_copy_on_the_new_node_is_not_offered_as_the_former_data(capsys):
 
     assert "To return to it: swarmlet volume claim --force data a\n" in output
     assert f"An older copy that b had is kept in {KEPT}" in output and "--from" not in output
+
+
+@pytest.mark.parametrize(
+    ("move_id", "said"),
+    [
+        ("this", f"data has the restored data, on b. Any former data is kept in {KEPT}."),
+        ("earlier", "data is unchanged"),
+    ],
+)
+def test_an_interrupted_restore_says_which_data_is_in_use(monkeypatch, move_id, said):
+    monkeypatch.setattr(restore, "SETTLE_SECONDS", 0)
+    client = a_client(pb.RestoreVolumeResponse(hostname="b", volumes=["data"], move_id="this"))
+    moves = (
+        pb.VolumeMove(operation_id=move_id, state=state, source_hostname="b", kept_as=KEPT)
+        for state in (pb.VOLUME_MOVE_STATE_STOPPING, pb.VOLUME_MOVE_STATE_DONE)
+    )
+    client.find.side_effect = [[pb.Volume(claim={"spec": {"name": "data"}, "move": move})] for move in moves]
+
+    with pytest.raises(CliError, match=said):
+        restore_volume(client, pb.RestoreVolumeRequest(name="data"))
+
+
+def test_a_database_that_does_not_answer_is_not_called_restored(capsys):
+    kept = [pb.Volume(name=KEPT, hostname="b", is_current=True)]
+    result = pb.RestoreVolumeResponse(is_done=True, is_unanswered=True, volumes=["data"], kept=kept)
+
+    with pytest.raises(CliError, match="does not answer"):
+        restore_volume(a_client(result), pb.RestoreVolumeRequest(name="data"))
+
+    output = capsys.readouterr().out
+    assert "is restored" not in output and f"--from {KEPT}" in output
