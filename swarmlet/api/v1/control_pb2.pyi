@@ -2096,7 +2096,7 @@ class ListSnapshotsRequest(_message.Message):
 
     SERVICE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """The name of a service, which may have been removed; empty: all snapshots of this swarm."""
+    """The name of a service, which may have been removed, or of a volume; empty: all snapshots of this swarm."""
     def __init__(
         self,
         *,

@@ -55,12 +55,12 @@ def backup() -> None:
     """
 
 
-@backup.command("ls", usage="[OPTIONS] [SERVICE]")
+@backup.command("ls", usage="[OPTIONS] [SERVICE|VOLUME]")
 @format_flag
 @BoolFlag.option("--snapshots", help="List all snapshots in the repository")
 @click.pass_obj
 def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snapshots: bool) -> None:
-    """List backups and their state, or a service's snapshots"""
+    """List backups and their state, or the snapshots of a service or volume"""
     from swarmlet.api.wire import SCHEDULES_PAUSED
     from swarmlet.rules.backups.jobs import backup_jobs
 

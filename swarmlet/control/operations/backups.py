@@ -10,7 +10,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import DATABASE_BACKUPS_LEVEL, require_feature
 from swarmlet.control.base import ControlBase
 from swarmlet.control.operations.restic import Restic
-from swarmlet.control.operations.snapshots import snapshots_of
+from swarmlet.control.operations.snapshots import snapshots_named
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.backups.coverage import PATH_ADVICE, unsaved_paths
@@ -55,7 +55,7 @@ async def list_snapshots(
 ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
     found = await restic.snapshots("--host", require_cluster(view).id)
     yield pb.ListSnapshotsResponse(
-        snapshots=snapshots_of(view, found, request.service) if request.service else found
+        snapshots=snapshots_named(view, found, request.service) if request.service else found
     )
 
 

@@ -35,6 +35,14 @@ def snapshots_of(view: Tables, snapshots: Sequence[pb.BackupSnapshot], name: str
     return [each for each in snapshots if each.service == name or is_inherited(each)]
 
 
+def snapshots_named(
+    view: Tables, snapshots: Sequence[pb.BackupSnapshot], name: str
+) -> list[pb.BackupSnapshot]:
+    """Returns those of the service with that name or, if there are none, of the volume."""
+    of_volume = [each for each in snapshots if name in each.volume.split("+")]
+    return snapshots_of(view, snapshots, name) or of_volume
+
+
 def choose_source(
     view: Tables, snapshots: Sequence[pb.BackupSnapshot], request: pb.RestoreVolumeRequest
 ) -> pb.BackupSnapshot:
@@ -42,16 +50,13 @@ def choose_source(
     key = key_of(request.name, request.replica)
     if _of_volume(view, key, snapshots):
         return choose_snapshot(view, key, snapshots, request, None)
-    found = snapshots_of(view, snapshots, key.name)
-    dumps = [each for each in found or snapshots if each.kind == DUMP]
+    found = snapshots_named(view, snapshots, key.name)
     if not found:
-        # No service is needed to know which volumes a dump is of.
-        dumps = [each for each in dumps if key.name in each.volume.split("+")]
-    if dumps:
-        return newest_dump(dumps, request)
-    volumes = sorted({each.volume for each in found})
-    if not volumes:
         raise NotFound(f'no volume or service {key.name} has a backup: see "swarmlet backup ls --snapshots"')
+    # The service may have changed its method.
+    if found[-1].kind == DUMP:
+        return newest_dump([each for each in found if each.kind == DUMP], request)
+    volumes = sorted({each.volume for each in found if each.kind == VOLUME})
     if len(volumes) > 1:
         raise InvalidArgument(
             f"service {key.name} has backups of several volumes: name one of {', '.join(volumes)}"

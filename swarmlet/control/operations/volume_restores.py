@@ -7,7 +7,6 @@ replacement. `restore_plans` decides what is filled, and `scratch_volumes` remov
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, suppress
@@ -51,7 +50,6 @@ from swarmlet.util.quantities import format_size
 from swarmlet.util.task_set import run_to_completion
 
 NODES_TRIED_MAX = 10
-MEASURE_TIMEOUT_SECONDS = 30.0
 EMPTY_DATABASE_BYTES = 64 << 20
 """About what a new server takes, with its log."""
 
@@ -245,9 +243,8 @@ class Restores:
             ready = [copy for copy in copies if _is_ready(view, copy.node_id)]
             if copy := max(ready, key=lambda each: each.is_current, default=None):
                 # A node that has just failed still counts as ready, and may be the reason for the restore.
-                with suppress(FailedPrecondition, TimeoutError):
-                    async with asyncio.timeout(MEASURE_TIMEOUT_SECONDS):
-                        present_bytes += (await self._inspect(copy.node_id, key.name)).size_bytes
+                with suppress(FailedPrecondition):
+                    present_bytes += (await self._inspect(copy.node_id, key.name)).size_bytes
         least_bytes = EMPTY_DATABASE_BYTES if plan.policy.database else 0
         return 2 * size_bytes + max(present_bytes, least_bytes) + SPARE_BYTES
 
