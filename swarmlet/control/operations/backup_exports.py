@@ -65,7 +65,7 @@ def _dump_warning(snapshot: pb.BackupSnapshot) -> list[str]:
     at = format_time(snapshot)
     return [
         f"this is the dump of {snapshot.service} of {at}. Do not pipe it into a server that is in use.",
-        "A dump names its own databases, whichever one you connect to. Loading it can drop and replace them,",
+        "A dump may name its databases, whichever one you connect to. Loading it can drop and replace them,",
         "with all newer rows, and give the server's accounts the passwords in the backup.",
         "To load it into a new volume, or into another service, run",
         f'"swarmlet volume restore --at {at} --into NAME {snapshot.service}".',

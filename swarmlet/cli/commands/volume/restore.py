@@ -164,7 +164,7 @@ def _once(client: Client, method: Callable[..., Any], send_request: Callable[[],
 def _follow(client: Client, responses: Responses) -> pb.RestoreVolumeResponse:
     """Prints the plan, and returns the result. Raises CliError, which says what data the volumes have."""
     plan = None
-    reason = "the restore was interrupted, because a manager was lost"
+    reason = "the restore was interrupted, because a manager was lost: it is safe to run it again"
     try:
         with closing(responses):
             for response in responses:
@@ -227,7 +227,7 @@ def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb
 
 def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
     if move is None:
-        return f"Volume {name} is unchanged: to restore it, run the command again."
+        return f"Volume {name} is unchanged."
     if move.state != pb.VOLUME_MOVE_STATE_DONE:
         return f"The replacement of volume {name} has failed, so run the command again: {move.error}"
     is_here = move.source_hostname == hostname
