@@ -290,6 +290,7 @@ class Agent:
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,
                 transport=session.transport,
+                has_reported_all=self._worker.has_had_session.is_set() and self._reporter.is_confirmed,
             )
             await session.send(pb.AgentMessage(hello=hello))
             messages = aiter(session)

@@ -11,6 +11,7 @@ from swarmlet.manager.orchestrator.reaper import Reaper
 from swarmlet.manager.orchestrator.services import GLOBAL, REPLICATED
 from swarmlet.manager.overlaykeys import OVERLAY_KEYS
 from swarmlet.manager.reconcile import Controller
+from swarmlet.manager.returning_tasks import ReturningTasks
 from swarmlet.manager.rotation import ROOT_ROTATION
 from swarmlet.manager.router import RouterController
 from swarmlet.manager.scheduler.rebalance import Rebalancer
@@ -26,6 +27,7 @@ def all_controllers(usage: UsageCache) -> list[Controller]:
         REPLICATED,
         GLOBAL,
         JOBS,
+        ReturningTasks(),
         Allocator(),
         Scheduler(),
         VolumeClaims(),

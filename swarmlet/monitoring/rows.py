@@ -46,6 +46,9 @@ def node_row(node: pb.Node) -> Row:
         "address": node.status.addr,
         "copies": describe_copies(node),
         "since": seconds(node.updated_at),
+        "gaps": [
+            {"ended": seconds(gap.ended_at), "seconds": gap.duration_ns / 1e9} for gap in node.status.gaps
+        ],
         "cpus": described.resources.nano_cpus / 1e9,
         "memory": described.resources.memory_bytes,
         "disk": {"size": disk.size_bytes, "free": disk.free_bytes, "nearlyFull": disk.nearly_full},

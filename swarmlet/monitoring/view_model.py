@@ -16,6 +16,7 @@ from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
 from swarmlet.monitoring.problems.detection import Health, Problem
+from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.images import image_problems
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
@@ -182,6 +183,7 @@ class ViewModel:
             [
                 *managers,
                 *down,
+                *filter(None, [gap_problem(nodes.values(), now)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *disks,
                 *volumes,

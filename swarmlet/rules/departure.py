@@ -1,9 +1,14 @@
-"""Reads what a node has announced about the end of its daemon: `NodeDescription.departure`."""
+"""Why a node is away: what it has announced (`NodeDescription.departure`), or that it fell silent."""
 
 from __future__ import annotations
 
-from swarmlet.api import pb
+from datetime import UTC, datetime, timedelta
 
+from swarmlet.api import pb
+from swarmlet.util.quantities import format_duration
+
+REPORT_DELAY = timedelta(seconds=3)
+"""How long a node that was Down is given to report which of its tasks have ended meanwhile."""
 RESTART_GRACE_TIMEOUT_SECONDS = 3600
 HEARTBEAT_FAILURE = "heartbeat failure"
 NOT_RESTARTED = "its daemon was stopped and has not come back"
@@ -16,6 +21,21 @@ CERTIFICATE_EXPIRED = (
 def is_silent(node: pb.Node) -> bool:
     """Whether a node is Down for lack of heartbeats, and not for a reason that its daemon has reported."""
     return node.status.message in ("", HEARTBEAT_FAILURE, NOT_RESTARTED, CERTIFICATE_EXPIRED)
+
+
+def describe_gap(duration_ns: int) -> str:
+    """Returns a text like "3.4s"."""
+    return format_duration(round(duration_ns, -8))
+
+
+def describe_silence(node: pb.Node, since: datetime, now: datetime) -> str:
+    """Says how long the node has been silent in the gap that includes `since`; empty if that is unknown."""
+    status = node.status
+    if status.HasField("silent_since"):
+        silence = now - status.silent_since.ToDatetime(UTC)
+        return f"node was silent for over {describe_gap(max(int(silence.total_seconds()), 0) * 10**9)}"
+    gap = next((each for each in status.gaps if each.ended_at.ToDatetime(UTC) >= since), None)
+    return f"node was silent for {describe_gap(gap.duration_ns)}" if gap is not None else ""
 
 
 def is_shutting_down(node: pb.Node) -> bool:

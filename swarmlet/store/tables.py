@@ -278,6 +278,7 @@ class Tables:
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
                 "local_volume": volume_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
+                "may_return": lambda t: [t.service_id] if t.may_return else [],
                 "moving": lambda t: [True] if t.moves_from and t.status.state < pb.TASK_STATE_RUNNING else [],
             },
             followed=["node"],

@@ -22,6 +22,8 @@ from tests.simulated import Behaviour, NoProxy, SimulatedRuntime, _SimulatedTask
 
 GOOD_IMAGES = ("ok", "slow", "stubborn", "flaky")
 BAD_IMAGES = ("crash", "badstart", "reject", "hang")
+LONG_JOB = "long:1"
+"""The image of a job that runs for ever."""
 HANG_SECONDS = 3600.0
 
 
@@ -66,7 +68,8 @@ class Engine(SimulatedRuntime):
         behaviour = self._behaviour_of_image(task)
         if task.one_off and behaviour.run_seconds is None:
             return replace(behaviour, run_seconds=float(task.spec.container_spec.args[0]), exit_code=0)
-        if task.HasField("job_iteration") and behaviour.run_seconds is None:
+        is_short_job = task.HasField("job_iteration") and task.spec.container_spec.image != LONG_JOB
+        if is_short_job and behaviour.run_seconds is None:
             seconds = random.Random(f"work {task.id}").choice([0.0, 0.3, 3.0])
             return replace(behaviour, run_seconds=seconds, exit_code=0)
         return behaviour

@@ -42,10 +42,10 @@ class Scenario:
         await self.until(lambda: len(self.running(service_id)) == spec.mode.replicated.replicas)
         return service_id
 
-    async def begin_job(self, spec: pb.ServiceSpec) -> str:
-        """Returns the id of the job at once."""
-        job_id: str = await run_in(self._people, lambda: self._user.create(spec))
-        return job_id
+    async def begin_service(self, spec: pb.ServiceSpec) -> str:
+        """Returns the id of the service or job at once."""
+        service_id: str = await run_in(self._people, lambda: self._user.create(spec))
+        return service_id
 
     async def update(self, service_id: str, **changes: Any) -> None:
         """See `User.update`; repeated until it is done."""
@@ -107,14 +107,18 @@ class Scenario:
         )
 
     async def end(self) -> None:
+        left = await self.differences_at_rest()
+        assert [*self.world.invariants.violations, *left] == []
+
+    async def differences_at_rest(self) -> list[str]:
+        """Heals everything, and returns what is still not as it should be after a while."""
         world = self.world
         world.heal()
         world.is_peaceful = True
         await world.until(
             lambda: not any(differences(world, self._watching)), TIMEOUT_SECONDS, poll_seconds=0.5
         )
-        left = [*differences(world, self._watching), *broken_promises(world, self.promises)]
-        assert [*world.invariants.violations, *left] == []
+        return [*differences(world, self._watching), *broken_promises(world, self.promises)]
 
 
 def story(**options: Any) -> Callable[[Callable[[Scenario], Awaitable[None]]], Callable[[], None]]:

@@ -190,6 +190,7 @@ class InvariantChecker:
                 if not taskstate.is_to_run(task.desired_state):
                     self._unwanted_at.setdefault(task.id, now)
                 elif task.desired_state != pb.TASK_STATE_READY:
+                    self._unwanted_at.pop(task.id, None)
                     self._let_run.add(task.id)
                 if taskstate.has_completed(task):
                     self._completed_at.setdefault(_work(task), now)
@@ -230,7 +231,7 @@ class InvariantChecker:
     def check_states_move_forward(self, old: pb.Task, new: pb.Task) -> None:
         if not taskstate.may_move(old.status.state, new.status.state):
             self.violation(f"{_name(new)} moved from {_state(old)} to {_state(new)}")
-        if new.desired_state < old.desired_state:
+        if new.desired_state < old.desired_state and not old.may_return:
             self.violation(f"{_name(new)}: desired state went back to {_word(new.desired_state)}")
 
     def check_task_stays_what_it_is(self, old: pb.Task, new: pb.Task) -> None:

@@ -20,6 +20,7 @@ from tests.sim import mutants, operator_mutants
 from tests.sim.clock import run_virtually
 from tests.sim.clusterruns import ClusterRun
 from tests.sim.clusterschedule import cluster_schedule
+from tests.sim.gapruns import gap_schedule, play_gaps
 from tests.sim.operatorruns import OperatorRun
 from tests.sim.operatorschedule import operator_schedule
 from tests.sim.projectschedule import project_schedule
@@ -30,10 +31,11 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "raft": raft_schedule,
     "weak-power": weak_power_schedule,
     "cluster": cluster_schedule,
+    "gaps": gap_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
 }
-MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator")
+MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps")
 """The kinds of a search of all kinds, by turns."""
 TURNS_MIN = 2
 """What is played in any case, however soon the time is over on a busy machine."""
@@ -60,7 +62,12 @@ class Outcome:
 def play(schedule: Schedule) -> Outcome:
     """Plays it from the beginning, on a clock of its own."""
     with without_collection():
-        players = {"cluster": _play_cluster, "operator": _play_operator, "project": _play_operator}
+        players = {
+            "cluster": _play_cluster,
+            "gaps": _play_gaps,
+            "operator": _play_operator,
+            "project": _play_operator,
+        }
         return players.get(schedule.kind, _play_raft)(schedule)
 
 
@@ -88,6 +95,18 @@ def _play_cluster(schedule: Schedule) -> Outcome:
     run = run_virtually(lambda: ClusterRun(schedule).go())
     return Outcome(
         schedule.kind, schedule.seed, run.violations, len(run.promises.done), run.lasted_seconds, run.history
+    )
+
+
+def _play_gaps(schedule: Schedule) -> Outcome:
+    checker = run_virtually(lambda: play_gaps(schedule)).invariants
+    return Outcome(
+        schedule.kind,
+        schedule.seed,
+        checker.violations,
+        len(checker.operations),
+        schedule.seconds,
+        checker.history,
     )
 
 

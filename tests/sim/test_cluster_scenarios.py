@@ -6,6 +6,7 @@ import asyncio
 from datetime import timedelta
 
 from swarmlet.api import pb
+from swarmlet.manager.returning_tasks import RETURN_WINDOW
 from tests.sim.fixtures import Scenario, story
 from tests.sim.users import a_spec
 
@@ -187,7 +188,7 @@ async def test_agents_leave_a_leader_that_has_lost_the_others(stage: Scenario) -
 
 
 @story(workers=2)
-async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_returns(
+async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_returns_late(
     stage: Scenario,
 ) -> None:
     service_id = await stage.create(a_spec("web", 5, port=0))
@@ -196,10 +197,60 @@ async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_re
 
     stage.world.cut_off("w0", others)
     await stage.until(lambda: len(stage.running(service_id)) == 5 and stage.tasks_on("w0") == [], 15.0)
+    await asyncio.sleep(RETURN_WINDOW.total_seconds())
     assert stage.in_engine("w0") == cut_off
 
     stage.world.reconnect("w0", others)
     await stage.until(lambda: not set(cut_off) & set(stage.in_engine("w0")), 15.0)
+
+
+@story(managers=1, workers=2)
+async def test_the_only_manager_suspects_its_own_link_when_all_workers_fall_silent(stage: Scenario) -> None:
+    service_id = await stage.create(a_spec("web", 6, port=0))
+    nodes = stage.world.invariants.truth.view.nodes
+
+    stage.world.cut_off("m0", ["w0", "w1"])
+    await asyncio.sleep(25.0)
+    stage.world.reconnect("m0", ["w0", "w1"])
+    await asyncio.sleep(15.0)
+
+    assert stage.world.invariants.starts == len(stage.running(service_id)) == 6
+    (gap,) = nodes.get("w0").status.gaps
+    assert 25e9 < gap.duration_ns < 31e9
+
+
+@story(managers=1, workers=2)
+async def test_workers_that_are_lost_together_are_down_after_half_a_minute(stage: Scenario) -> None:
+    await stage.create(a_spec("web", 6))
+
+    for name in ("w0", "w1"):
+        stage.world.crash(name, power=True)
+
+    await stage.until(lambda: len(stage.tasks_on("m0")) == 6, 32.0)
+
+
+@story(managers=1, workers=2)
+async def test_a_worker_that_stays_silent_is_down_soon_after_the_others_are_back(stage: Scenario) -> None:
+    await stage.create(a_spec("web", 6))
+    stage.world.cut_off("m0", ["w0", "w1"])
+    await asyncio.sleep(4.0)
+
+    stage.world.reconnect("m0", ["w0"])
+
+    await stage.until(lambda: not stage.tasks_on("w1"), 12.0)
+
+
+@story(workers=1)
+async def test_stand_ins_stay_when_a_host_returns_from_a_reboot(stage: Scenario) -> None:
+    service_id = await stage.create(a_spec("web", 4, port=0))
+    stage.world.crash("w0", power=True)
+    await stage.until(lambda: len(stage.running(service_id)) == 4 and not stage.tasks_on("w0"))
+    running = {task.id for task in stage.running(service_id)}
+
+    stage.world.start("w0")
+    await asyncio.sleep(15.0)
+
+    assert {task.id for task in stage.running(service_id)} == running
 
 
 @story(workers=1)
@@ -341,7 +392,7 @@ async def test_a_removed_service_leaves_nothing_on_nodes_that_were_away(stage: S
 @story(workers=2)
 async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Scenario) -> None:
     spec = a_spec("job", 12, parallelism=2, runs_to_end=True)
-    job_id = await stage.begin_job(spec)
+    job_id = await stage.begin_service(spec)
 
     for _ in range(3):
         done = stage.completed(job_id)
@@ -359,7 +410,7 @@ async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Scenar
 async def test_a_schedule_is_kept_by_whoever_leads(stage: Scenario) -> None:
     spec = a_spec("job", runs_to_end=True)
     spec.mode.replicated_job.schedule.cron = "*/10 * * * * *"
-    job_id = await stage.begin_job(spec)
+    job_id = await stage.begin_service(spec)
 
     for _ in range(3):
         leader = stage.leader()

@@ -26,7 +26,7 @@ async def until_state(stage: Scenario, service_id: str, state: pb.UpdateState.Va
 
 
 async def held(stage: Scenario, spec: pb.ServiceSpec) -> str:
-    service_id = await stage.begin_job(spec)
+    service_id = await stage.begin_service(spec)
     await asyncio.sleep(15.0)
     await stage.update(service_id, image="ok:2")
     await until_state(stage, service_id, pb.UPDATE_STATE_HELD)
@@ -173,7 +173,7 @@ async def test_with_no_more_replicas_than_canaries_nothing_is_held(stage: Scenar
 
 @story(workers=2)
 async def test_pre_start_runs_once_per_rollout_under_leaders_that_die(stage: Scenario) -> None:
-    service_id = await stage.begin_job(a_spec("web", 3, pre_start_seconds=15.0))
+    service_id = await stage.begin_service(a_spec("web", 3, pre_start_seconds=15.0))
     await running_step(stage, service_id)
     await change_leader(stage)
     assert stage.tasks(service_id) == []
@@ -217,7 +217,7 @@ async def test_after_a_failed_pre_start_the_old_tasks_stay_until_it_is_deployed_
 
 @story(workers=2)
 async def test_pre_start_is_not_repeated_while_a_lost_node_may_still_run_it(stage: Scenario) -> None:
-    service_id = await stage.begin_job(a_spec("web", 1, pre_start_seconds=100.0, constraints=ON_WORKERS))
+    service_id = await stage.begin_service(a_spec("web", 1, pre_start_seconds=100.0, constraints=ON_WORKERS))
     node = (await running_step(stage, service_id)).node_id
     others = [name for name in stage.world.hosts if name != node]
 

@@ -1549,6 +1549,9 @@ class NodeStatus(_message.Message):
     ADDR_FIELD_NUMBER: _builtins.int
     IS_FROM_BACKUP_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    SILENT_SINCE_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    REPORTS_DUE_AT_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     addr: _builtins.str
@@ -1558,6 +1561,18 @@ class NodeStatus(_message.Message):
     def caller(self) -> Global___NodeCaller:
         """Present if the node has called from another address than it advertises."""
 
+    @_builtins.property
+    def silent_since(self) -> _timestamp_pb2.Timestamp:
+        """Of a node that is Down for lack of heartbeats: when the leader last heard from it."""
+
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeGap]:
+        """The last few times that it missed its heartbeats and came back, the oldest first."""
+
+    @_builtins.property
+    def reports_due_at(self) -> _timestamp_pb2.Timestamp:
+        """Of a node that was Down: until then, the stored states of its tasks may be those from before."""
+
     def __init__(
         self,
         *,
@@ -1566,14 +1581,42 @@ class NodeStatus(_message.Message):
         addr: _builtins.str = ...,
         is_from_backup: _builtins.bool = ...,
         caller: Global___NodeCaller | None = ...,
+        silent_since: _timestamp_pb2.Timestamp | None = ...,
+        gaps: _abc.Iterable[Global___NodeGap] | None = ...,
+        reports_due_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "reports_due_at", b"reports_due_at", "silent_since", b"silent_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "is_from_backup", b"is_from_backup", "message", b"message", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class NodeGap(_message.Message):
+    """A time in which the leader heard nothing from a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDED_AT_FIELD_NUMBER: _builtins.int
+    DURATION_NS_FIELD_NUMBER: _builtins.int
+    duration_ns: _builtins.int
+    @_builtins.property
+    def ended_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        ended_at: _timestamp_pb2.Timestamp | None = ...,
+        duration_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ended_at", b"ended_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ns", b"duration_ns", "ended_at", b"ended_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeGap: _TypeAlias = NodeGap  # noqa: Y015
 
 @_typing.final
 class ManagerStatus(_message.Message):
@@ -2543,6 +2586,8 @@ class Task(_message.Message):
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
     ROLLBACK_IMAGE_FIELD_NUMBER: _builtins.int
+    NODE_LOST_AT_FIELD_NUMBER: _builtins.int
+    MAY_RETURN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -2570,6 +2615,10 @@ class Task(_message.Message):
     rollback_image: _builtins.str
     """The image of the service's previous spec, which the node's image cleanup keeps; empty if it has no other.
     Absent in the tasks of older leaders.
+    """
+    may_return: _builtins.bool
+    """With the desired state Shutdown: its agent is not told so yet, and it may get its place back if the
+    node returns. An older leader stops it.
     """
     @_builtins.property
     def version(self) -> Global___Version: ...
@@ -2609,6 +2658,10 @@ class Task(_message.Message):
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
         """Those that it takes over from its slot, and those that it has made for it. From feature level 4 on."""
 
+    @_builtins.property
+    def node_lost_at(self) -> _timestamp_pb2.Timestamp:
+        """When it was replaced because its node was Down."""
+
     def __init__(
         self,
         *,
@@ -2640,10 +2693,12 @@ class Task(_message.Message):
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         one_off: Global___OneOff.ValueType = ...,
         rollback_image: _builtins.str | None = ...,
+        node_lost_at: _timestamp_pb2.Timestamp | None = ...,
+        may_return: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

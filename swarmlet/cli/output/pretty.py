@@ -18,6 +18,7 @@ from swarmlet.cli.output.formatting import pretty_word
 from swarmlet.cli.output.tasks import protocol_word
 from swarmlet.cli.values import format_bytes, format_duration, human_duration
 from swarmlet.rules.copies import describe_copies
+from swarmlet.rules.departure import describe_gap
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import route_text
 
@@ -351,6 +352,10 @@ def _node(node: pb.Node) -> str:
         " Availability:         \t" + pretty_word(word_of(pb.NodeAvailability, node.spec.availability)),
         *_filled((" Address:\t\t", node.status.addr)),
         *(f" {copy}" for copy in describe_copies(node)),
+        *(
+            f" Silent:\t\tfor {describe_gap(gap.duration_ns)} until {_moment(gap.ended_at)}"
+            for gap in node.status.gaps
+        ),
         *_filled((" Data Path:\t\t", data_path_text(description.data_path))),
         *_manager_status(node),
         "Platform:",

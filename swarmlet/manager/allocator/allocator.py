@@ -129,9 +129,13 @@ def _freed_by_task(change: Change) -> Iterator[Key]:
     if not isinstance(old, pb.Task) or not old.networks_attachments or is_terminal(old.status.state):
         return
     # One that is told to stop may be on a node that is down.
-    if not isinstance(new, pb.Task) or is_terminal(new.status.state) or change.differs(is_desired_up):
+    if not isinstance(new, pb.Task) or is_terminal(new.status.state) or change.differs(_is_needed):
         for attachment in old.networks_attachments:
             yield "room", attachment.network.id
+
+
+def _is_needed(task: pb.Task) -> tuple[bool, bool]:
+    return is_desired_up(task), task.may_return
 
 
 def _freed_by_service(change: Change) -> Iterator[Key]:

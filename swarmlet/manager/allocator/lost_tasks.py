@@ -14,6 +14,7 @@ from swarmlet.manager.allocator import AddressesExhausted, AllocationError
 from swarmlet.manager.reconcile import Edit, edit
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claimed_keys
 
 RECLAIMED_MESSAGE = "its node is down, and its address was needed"
 
@@ -23,20 +24,22 @@ def reclaim(view: Tables, failure: AllocationError, count: int, now: datetime) -
     if not isinstance(failure, AddressesExhausted):
         return []
     holders = view.tasks.find("network", failure.network_id)
-    lost = sorted(task.id for task in holders if _is_lost(task, view.nodes.get(task.node_id)))
+    lost = sorted(task.id for task in holders if _is_lost(view, task, view.nodes.get(task.node_id)))
     return [_orphan(task_id, now) for task_id in lost[:count]]
 
 
-def _is_lost(task: pb.Task, node: pb.Node | None) -> bool:
+def _is_lost(view: Tables, task: pb.Task, node: pb.Node | None) -> bool:
     """Whether the task was told to stop, on a node that cannot report its end."""
     is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
-    return is_down and is_occupying(task) and not is_desired_up(task)
+    # A database that waits for its node must not be stopped for a successor that waits for the same node.
+    is_pinned = task.may_return and bool(claimed_keys(view, task))
+    return is_down and is_occupying(task) and not is_desired_up(task) and not is_pinned
 
 
 @edit
 def _orphan(tx: Transaction, task_id: str, now: datetime) -> None:
     task = tx.get(pb.Task, task_id)
-    if task is None or not _is_lost(task, tx.get(pb.Node, task.node_id)):
+    if task is None or not _is_lost(tx.view, task, tx.get(pb.Node, task.node_id)):
         return
     with tx.edit(task) as changed:
         changed.status.state = pb.TASK_STATE_ORPHANED

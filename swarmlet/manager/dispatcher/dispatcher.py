@@ -386,6 +386,10 @@ class Dispatcher:
         """
         if taskstate.is_to_run(task.desired_state):
             return task.desired_state
+        if task.may_return and not taskstate.is_terminal(task.status.state):
+            # It goes on if it runs, but must not start before `manager.returning_tasks` has decided.
+            has_started = task.status.state >= pb.TASK_STATE_STARTING
+            return pb.TASK_STATE_RUNNING if has_started else pb.TASK_STATE_READY
         if task.id in self.draining or self.table.is_active(task):
             return pb.TASK_STATE_RUNNING
         return task.desired_state

@@ -2,7 +2,8 @@
 
 Owned by the dispatcher, which reports every message from a node; writes `Node.status`. Only the leader runs
 it. When a manager begins to lead, every node has the full grace period to come back. A node that
-has announced the restart of its daemon gets the time that it asked for, from every leader anew.
+has announced the restart of its daemon gets the time that it asked for, from every leader anew. When most
+nodes fall silent together, the leader suspects its own link, and gives them all more time.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import structlog
 
@@ -23,6 +24,7 @@ from swarmlet.rules.departure import (
     CERTIFICATE_EXPIRED,
     HEARTBEAT_FAILURE,
     NOT_RESTARTED,
+    REPORT_DELAY,
     restart_grace_seconds,
 )
 from swarmlet.store.store import Store, Transaction
@@ -35,6 +37,10 @@ RETURN_SECONDS = 0.002
 once, and it handles them one by one."""
 AFTER_RESTART_SECONDS = 10.0
 """The least grace period when a manager restarts: nodes that found no leader try less often."""
+MOST_SILENT_SECONDS = 30.0
+"""The least grace period when most nodes are silent: one link fails far more often than many servers."""
+GAPS_MAX = 10
+"""Stored for one node."""
 READING_SECONDS = 0.001
 RETRY_SECONDS = 0.5
 REASON_LENGTH_MAX = 1_000
@@ -59,6 +65,11 @@ class Liveness:
         self._deadlines: dict[str, float] = {}
         self._restarting: set[str] = set()
         """Nodes whose deadline is the end of their restart's grace period."""
+        self._suspects_own_link = False
+        self._excused: dict[str, datetime] = {}
+        """Nodes that have more time because most were silent, with the time of their last heartbeat."""
+        self._gaps: dict[str, pb.NodeGap] = {}
+        """Of the nodes that came back within that time, until their next registration stores it."""
         self._answering: Counter[str] = Counter()
         # A node must not be marked DOWN and READY at the same time.
         self._locks = Locks()
@@ -80,6 +91,8 @@ class Liveness:
         self.first_deadline = at + grace_seconds
         self._deadlines.clear()
         self._restarting.clear()
+        self._excused.clear()
+        self._gaps.clear()
         for node in self._store.view.nodes:
             if node.status.state != pb.NODE_STATE_DOWN:
                 self._deadlines[node.id] = self.first_deadline
@@ -92,11 +105,14 @@ class Liveness:
 
     def record_heartbeat(self, node_id: str, period_seconds: float) -> None:
         """Records a sign of life from the node, which will give the next within `period_seconds`."""
-        known = node_id in self._deadlines and node_id not in self._restarting
+        has_long_deadline = node_id in self._restarting or node_id in self._excused
+        is_watched = node_id in self._deadlines and not has_long_deadline
         self._restarting.discard(node_id)
-        deadline = self._clock.time() + MISSED_PERIODS * period_seconds
-        self._deadlines[node_id] = deadline
-        if not known:
+        if (silent_since := self._excused.pop(node_id, None)) is not None:
+            self._gaps[node_id] = _gap(silent_since, self._now())
+            self._end_suspicion()
+        self._deadlines[node_id] = self._clock.time() + MISSED_PERIODS * period_seconds
+        if not is_watched:
             self._wake.set()
 
     @contextmanager
@@ -113,9 +129,11 @@ class Liveness:
                     self.record_heartbeat(node_id, self._period_seconds())
 
     def removed(self, node_id: str) -> None:
-        """Forgets a node that was removed from the cluster."""
+        """Forgets a node that was removed from the cluster, or is DOWN."""
         self._deadlines.pop(node_id, None)
         self._restarting.discard(node_id)
+        self._excused.pop(node_id, None)
+        self._gaps.pop(node_id, None)
 
     async def register(
         self, node_id: str, hello: pb.Hello, caller: pb.NodeCaller, period_seconds: float
@@ -130,13 +148,15 @@ class Liveness:
         async with self._locks[node_id]:
             # Again: it may have been marked DOWN meanwhile, and a node that is DOWN has no deadline.
             self.record_heartbeat(node_id, period_seconds)
+            gap = self._gaps.pop(node_id, None)
+            as_ready = functools.partial(_as_ready, hello=hello, caller=caller, gap=gap, now=self._now())
             # Hardly any node comes back changed, and under a new leader all come back at once.
-            if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, hello, caller)):
-                await self._store.update(functools.partial(_make_ready, node_id, hello, caller))
+            if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, as_ready)):
+                await self._store.update(functools.partial(_make_ready, node_id, as_ready))
 
-    def _is_change(self, node_id: str, hello: pb.Hello, caller: pb.NodeCaller) -> bool:
+    def _is_change(self, node_id: str, as_ready: Callable[[pb.Node], pb.Node]) -> bool:
         node = self._store.view.nodes.get(node_id)
-        return node is None or _as_ready(node, hello, caller) != node
+        return node is None or as_ready(node) != node
 
     async def not_ready(self, node_id: str, reason: str) -> None:
         """Stores as DOWN a node that has reported that it can run no tasks. Raises as `register`."""
@@ -147,8 +167,8 @@ class Liveness:
         if (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
             return
         async with self._locks[node_id]:
-            await self._store.update(functools.partial(_set_down, node_id, reason))
-            self._deadlines.pop(node_id, None)
+            await self._store.update(functools.partial(_set_down, node_id, reason, None))
+            self.removed(node_id)
         log.warning("node is not ready", node=node_id, hostname=node.description.hostname, reason=reason)
 
     async def run(self) -> None:
@@ -194,7 +214,48 @@ class Liveness:
             if node_id in self._deadlines:
                 self.record_heartbeat(node_id, self._period_seconds())
         late = [node_id for node_id, deadline in self._deadlines.items() if deadline <= at]
+        if any(node_id not in self._excused for node_id in late):
+            self._excuse_if_most_are_silent(at)
         await asyncio.gather(*(self._expire_node(node_id) for node_id in late))
+
+    def _excuse_if_most_are_silent(self, at: float) -> None:
+        """Extends the deadlines of the silent nodes if they are more than half of all."""
+        extension_seconds = MOST_SILENT_SECONDS - self.grace_seconds
+        nodes = filter(None, map(self._store.view.nodes.get, self._deadlines))
+        expected = [node.id for node in nodes if not restart_grace_seconds(node)]
+        # Heartbeats are not in step, so the deadlines of the others are up to a period later.
+        overdue = at + self.grace_seconds / 2
+        silent = [each for each in expected if each in self._excused or self._deadlines[each] <= overdue]
+        if extension_seconds <= 0 or len(silent) < 2 or 2 * len(silent) <= len(expected):
+            return
+        self._suspects_own_link = True
+        for node_id in silent:
+            if node_id not in self._excused:
+                self._excused[node_id] = self._last_heard(node_id)
+                self._deadlines[node_id] += extension_seconds
+        log.warning(
+            "most nodes are silent; this manager suspects its own link, and waits before it marks them down",
+            silent=len(silent),
+            nodes=len(expected),
+            seconds=MOST_SILENT_SECONDS,
+        )
+
+    def _end_suspicion(self) -> None:
+        """One of the silent nodes is back, so the link works. The others get the time to reconnect."""
+        if not self._suspects_own_link:
+            return
+        self._suspects_own_link = False
+        # An attempt that began during the gap has to time out first.
+        seconds = 2 * self.grace_seconds + RETURN_SECONDS * len(self._excused)
+        for node_id in self._excused:
+            self._deadlines[node_id] = min(self._deadlines[node_id], self._clock.time() + seconds)
+
+    def _last_heard(self, node_id: str) -> datetime:
+        """When a node that is not restarting gave its last sign of life, or this manager began to lead."""
+        if node_id in self._excused:
+            return self._excused[node_id]
+        left_seconds = self._deadlines[node_id] - self._clock.time()
+        return self._now() - timedelta(seconds=self.grace_seconds - left_seconds)
 
     async def _expire_node(self, node_id: str) -> None:
         async with self._locks[node_id]:
@@ -207,13 +268,14 @@ class Liveness:
                 self._deadlines[node_id] += grace_seconds - self.grace_seconds
                 return
             reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
+            silent_since = None if grace_seconds else self._last_heard(node_id)
             try:
-                await self._store.update(functools.partial(_set_down, node_id, reason))
+                await self._store.update(functools.partial(_set_down, node_id, reason, silent_since))
             except SwarmletError as error:
                 log.warning("could not store that a node is down", node=node_id, error=str(error))
                 self._deadlines[node_id] = self._clock.time() + RETRY_SECONDS
                 return
-            self._deadlines.pop(node_id, None)
+            self.removed(node_id)
         log.warning("node is down", node=node_id, hostname=node.description.hostname, reason=reason)
 
 
@@ -250,19 +312,31 @@ def unknown_node(node_id: str) -> NotFound:
     )
 
 
-def _make_ready(node_id: str, hello: pb.Hello, caller: pb.NodeCaller, transaction: Transaction) -> None:
+def _make_ready(node_id: str, as_ready: Callable[[pb.Node], pb.Node], transaction: Transaction) -> None:
     node = transaction.get(pb.Node, node_id)
     if node is None:
         raise unknown_node(node_id)
-    changed = _as_ready(node, hello, caller)
+    changed = as_ready(node)
     if changed != node:
         transaction.update(changed)
 
 
-def _as_ready(node: pb.Node, hello: pb.Hello, caller: pb.NodeCaller) -> pb.Node:
+def _as_ready(
+    node: pb.Node, *, hello: pb.Hello, caller: pb.NodeCaller, gap: pb.NodeGap | None, now: datetime
+) -> pb.Node:
     changed = pb.Node()
     changed.CopyFrom(node)
     changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=caller.addr))
+    if node.status.HasField("silent_since"):
+        gap = _gap(node.status.silent_since.ToDatetime(UTC), now)
+    changed.status.gaps.extend([*node.status.gaps, *filter(None, [gap])][-GAPS_MAX:])
+    if node.status.state == pb.NODE_STATE_DOWN:
+        # A daemon or an engine that has restarted is still finding out which containers are left.
+        is_unchanged = hello.has_reported_all and node.status.message == HEARTBEAT_FAILURE
+        if not is_unchanged:
+            changed.status.reports_due_at.FromDatetime(now + REPORT_DELAY)
+    elif node.status.HasField("reports_due_at"):
+        changed.status.reports_due_at.CopyFrom(node.status.reports_due_at)
     # Only where the address alone does not tell who has the node's place: most restarts need no write.
     if caller.boot_id and caller.boot_id == node.status.caller.boot_id:
         changed.status.caller.CopyFrom(node.status.caller)
@@ -273,6 +347,13 @@ def _as_ready(node: pb.Node, hello: pb.Hello, caller: pb.NodeCaller) -> pb.Node:
     return changed
 
 
+def _gap(silent_since: datetime, now: datetime) -> pb.NodeGap:
+    # Another leader's clock may have been ahead.
+    gap = pb.NodeGap(duration_ns=max(int((now - silent_since).total_seconds() * 1e9), 0))
+    gap.ended_at.FromDatetime(now)
+    return gap
+
+
 def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
     is_down = node.status.state == pb.NODE_STATE_DOWN and node.status.message != CERTIFICATE_EXPIRED
     expiry = node.description.certificate_expires_at
@@ -281,15 +362,18 @@ def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
 
 def _set_expired(node_id: str, now: datetime, transaction: Transaction) -> None:
     if _is_newly_expired(transaction.get(pb.Node, node_id) or pb.Node(), now):
-        _set_down(node_id, CERTIFICATE_EXPIRED, transaction)
+        _set_down(node_id, CERTIFICATE_EXPIRED, None, transaction)
 
 
-def _set_down(node_id: str, reason: str, transaction: Transaction) -> None:
+def _set_down(node_id: str, reason: str, silent_since: datetime | None, transaction: Transaction) -> None:
     node = transaction.get(pb.Node, node_id)
     if node is None or (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
         return
     with transaction.edit(node) as changed:
         changed.status.state = pb.NODE_STATE_DOWN
         changed.status.message = reason
+        changed.status.ClearField("silent_since")
+        if silent_since is not None:
+            changed.status.silent_since.FromDatetime(silent_since)
         if changed.description.HasField("departure"):
             changed.description.ClearField("departure")

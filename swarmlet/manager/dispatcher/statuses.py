@@ -169,11 +169,14 @@ def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
         return status
     stored = pb.TaskStatus()
     stored.CopyFrom(status)
-    if status.state == pb.TASK_STATE_FAILED:
+    # No other task follows one that is not restarted, so it alone can say how its slot has ended.
+    is_last = task.may_return and task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
+    if status.state == pb.TASK_STATE_FAILED and not is_last:
         # It was given up before it ended, as when its node lost power: no failure of
         # the service, so none that the scheduler should hold against the node.
         stored.state = pb.TASK_STATE_SHUTDOWN
-    if not status.err and task.status.err == taskstate.MISPLACED:
+    has_cause = task.status.err == taskstate.MISPLACED or task.HasField("node_lost_at")
+    if has_cause and not status.err and not (task.may_return and status.state == pb.TASK_STATE_COMPLETE):
         stored.err = task.status.err
     return stored
 

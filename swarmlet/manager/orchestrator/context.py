@@ -40,6 +40,7 @@ class PlanContext:
         self.view = view
         self.service = service
         self.now = now
+        self._nodes: dict[str, pb.Node | None] = {}
         self.revision = Revision(service, view.nodes.get)
         self.is_global = is_global(service.spec.mode)
         self.is_updating = service.update_status.state in UPDATING
@@ -53,12 +54,18 @@ class PlanContext:
         self._constraints = service.spec.task_template.placement.constraints
         self._endpoint = service.spec.endpoint_spec
 
+    def node(self, node_id: str) -> pb.Node | None:
+        """The node as this plan first saw it, so that an edit knows why it was planned."""
+        if node_id not in self._nodes:
+            self._nodes[node_id] = self.view.nodes.get(node_id)
+        return self._nodes[node_id]
+
     def node_fit(self, task: pb.Task) -> NodeFit:
         own = task.spec.placement.constraints
         if own and (own == self._constraints or self.revision.is_outdated(task)):
-            return node_fit_of(task, self.view.nodes.get)
+            return node_fit_of(task, self.node)
         # Else the node meets what the service requires now; the task's own constraints no longer matter.
-        return node_fit_for(task.node_id, self._endpoint, self.view.nodes.get)
+        return node_fit_for(task.node_id, self._endpoint, self.node)
 
     def is_healthy(self, task: pb.Task) -> bool:
         """Whether the task runs, or can be expected to."""
@@ -155,9 +162,8 @@ def _rank(s: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[
 
 def is_given_up(slot: SlotTasks) -> bool:
     """Whether the slot is empty because its policy wants no further task in it."""
-    return (
-        not slot.current
-        and not slot.outdated
-        and slot.newest.desired_state == pb.TASK_STATE_SHUTDOWN
-        and not restart.may_follow(slot.newest, slot.tasks)
-    )
+    if slot.current or slot.outdated:
+        return False
+    # Not a stand-in that is being removed, because the task before it has returned.
+    last = next((t for t in reversed(slot.tasks) if t.desired_state != pb.TASK_STATE_REMOVE), slot.newest)
+    return last.desired_state == pb.TASK_STATE_SHUTDOWN and not restart.may_follow(last, slot.tasks)

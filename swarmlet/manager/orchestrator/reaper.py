@@ -47,6 +47,8 @@ class Reaper:
                     or task.desired_state == pb.TASK_STATE_REMOVE
                 ):
                     yield slot_key(task)
+                if isinstance(old, pb.Task) and old.may_return and not task.may_return:
+                    yield ("node", task.node_id)
             case pb.Service() as service if new is None or _update_ended(old, service):
                 yield ("service", service.id)
             case pb.Node() as node if _is_lost(old) or _is_lost(new):
@@ -78,7 +80,9 @@ class Reaper:
             if now < until:
                 return Plan(requeue=until)
         tasks = view.tasks.find("node", node_id) if _is_lost(node) else []
-        return Plan([_orphan(task.id, now) for task in tasks if not is_terminal(task.status.state)])
+        # A task that nothing has replaced waits for its node however long that takes.
+        lost = (task for task in tasks if node is None or not task.may_return)
+        return Plan([_orphan(task.id, now) for task in lost if not is_terminal(task.status.state)])
 
 
 def _is_lost(node: object) -> bool:
@@ -117,6 +121,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         for t in tasks
         if is_terminal(t.status.state)
         and not is_desired_up(t)
+        and not t.may_return
         and t.desired_state != pb.TASK_STATE_REMOVE
         and not (has_completed(t) and t.job_iteration.index in runs)
     ]

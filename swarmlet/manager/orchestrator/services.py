@@ -19,7 +19,7 @@ from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, is_giv
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
-from swarmlet.manager.orchestrator.slot import fill, plan_slot
+from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, Plan
 from swarmlet.rules.constraints import node_matches
@@ -93,7 +93,7 @@ def _is_at_gate(service: pb.Service) -> bool:
 
 
 def _slot_inputs(task: pb.Task) -> object:
-    return _progress(task), task.desired_state, task.node_id, bool(task.status.err)
+    return _progress(task), task.desired_state, task.may_return, task.node_id, bool(task.status.err)
 
 
 def _progress(task: pb.Task) -> int:
@@ -238,13 +238,16 @@ def _plan_global(s: PlanContext, plan: Plan) -> Iterator[None]:
 
 def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan) -> SlotTasks | None:
     """The node's slot, if it takes part in updates; else plans all that it needs, and returns None."""
-    node = s.view.nodes.get(node_id)
+    node = s.node(node_id)
     if node is None:
         # No task will ever follow there, and so none would push these out of the history.
         remove_all(s, tasks, plan)
         return None
     if not _may_run_on(s, node, tasks):
-        plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
+        plan.edits.extend(retire(s, task) for task in tasks if is_desired_up(task))
+        return None
+    if any(task.may_return for task in tasks):
+        # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
         return None
     if availability_for(node, s.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
         # What runs stays, what ended is not started again until the node takes new tasks.

@@ -27,11 +27,11 @@ from swarmlet.manager.orchestrator.tasks import (
     shut_down,
     slot_is_free,
     start_prepared,
-    stop,
     time_of,
 )
 from swarmlet.manager.reconcile import Plan, edit
 from swarmlet.rules.backups.jobs import stopped_until
+from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import data_of, slot_key
@@ -48,7 +48,7 @@ def plan_slot(s: PlanContext, slot: SlotTasks, plan: Plan) -> None:
     new, old = pair_of(s, slot)
     if old is not None and not keeps_old_task(s, old, new, plan):
         old = None
-    plan.edits.extend(stop(task.id, s.now) for task in desired if task is not new and task is not old)
+    plan.edits.extend(retire(s, task) for task in desired if task is not new and task is not old)
     if not s.is_healthy(new):
         _follow(s, new, old, slot, plan)
     elif new.desired_state == pb.TASK_STATE_READY:
@@ -121,7 +121,7 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
     """
     fit = s.node_fit(ended)
     if s.is_global and fit is not NodeFit.FITS:
-        plan.edits.append(stop(ended.id, s.now))
+        plan.edits.append(retire(s, ended))
         return
     is_outdated = bool(slot.outdated) and ended is slot.outdated[0]
     if is_outdated and s.is_rolling:
@@ -134,7 +134,7 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
         plan.requeue_at(time_of(ended.start_after))
         return
     if not restart.may_follow(ended, slot.tasks):
-        plan.edits.append(stop(ended.id, s.now))
+        plan.edits.append(retire(s, ended))
         return
     if is_due:
         restarts = restart.restarts_after(ended)
@@ -156,6 +156,25 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
             waits_for=ended.takes_place_of if beside is not None else "",
         )
     )
+
+
+@edit
+def retire(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
+    """Takes a task out of its slot. One on a node that is down may return: see `manager.returning_tasks`."""
+    task = tx.get(pb.Task, planned.id)
+    if task is None or task.desired_state >= pb.TASK_STATE_SHUTDOWN:
+        return
+    node = s.node(task.node_id)
+    is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
+    may_run = is_occupying(task) and task.desired_state != pb.TASK_STATE_READY
+    if node is None or not (is_down and may_run):
+        shut_down(tx, task, pb.TASK_STATE_SHUTDOWN, s.now)
+        return
+    with tx.edit(task) as changed:
+        changed.desired_state = pb.TASK_STATE_SHUTDOWN
+        changed.may_return = True
+        changed.node_lost_at.FromDatetime(s.now)
+        changed.status.err = f"node down: {node.status.message or HEARTBEAT_FAILURE}"
 
 
 @edit
@@ -192,7 +211,7 @@ def replace(
         if not is_desired_up(current) or tx.fills(slot_key(current)):
             return
         if stop_old:
-            shut_down(tx, current, pb.TASK_STATE_SHUTDOWN, s.now)
+            retire(s, current)(tx)
     elif not slot_is_free(tx, old.service_id, old.slot, old.node_id):
         return
     known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))

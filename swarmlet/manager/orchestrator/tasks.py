@@ -175,7 +175,7 @@ def new_task(
     if run is not None:
         task.job_iteration.index = run
     has_to_wait = has_to_wait or stopped_until(service, now) is not None
-    task.desired_state = pb.TASK_STATE_READY if has_to_wait else _target_state(task)
+    task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)
     _complete_image(task, service)
     if start_after is not None:
         task.start_after.FromDatetime(start_after)
@@ -211,7 +211,8 @@ def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task
     return task
 
 
-def _target_state(task: pb.Task) -> pb.TaskState.ValueType:
+def target_state(task: pb.Task) -> pb.TaskState.ValueType:
+    """The desired state of a task that is to run."""
     return pb.TASK_STATE_COMPLETE if task.HasField("job_iteration") else pb.TASK_STATE_RUNNING
 
 
@@ -219,6 +220,7 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
     """Sets a task's desired state so that it stops. A task without a node is SHUTDOWN at once."""
     with tx.edit(task) as changed:
         changed.desired_state = desired
+        changed.may_return = False
         if task.status.state < pb.TASK_STATE_ASSIGNED:
             changed.status.state = pb.TASK_STATE_SHUTDOWN
             changed.status.message = NOT_ASSIGNED_MESSAGE
@@ -234,7 +236,7 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
 def stop(
     tx: Transaction, task_id: str, now: datetime, desired: pb.TaskState.ValueType = pb.TASK_STATE_SHUTDOWN
 ) -> None:
-    """Advances the desired state of a task, which is never lowered again."""
+    """Advances the desired state of a task, for good."""
     task = tx.get(pb.Task, task_id)
     if task is not None and task.desired_state < desired:
         shut_down(tx, task, desired, now)
@@ -247,7 +249,7 @@ def start_prepared(tx: Transaction, task_id: str) -> None:
     if task is None or task.desired_state != pb.TASK_STATE_READY or is_terminal(task.status.state):
         return
     with tx.edit(task) as changed:
-        changed.desired_state = _target_state(changed)
+        changed.desired_state = target_state(changed)
 
 
 def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> bool:

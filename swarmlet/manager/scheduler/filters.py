@@ -40,6 +40,7 @@ _STANDINGS = {
 
 
 NOT_YET, NO_NETWORK, NO_NODES, VOLUME = "not_yet", "network", "no_nodes", "volume"
+NODE_DOWN = "node_down"
 
 Check = Callable[[NodeInfo], Collection[str]]
 """What a node lacks for one task, as the task's message names it; nothing if it can run the task."""
@@ -290,7 +291,7 @@ FILTERS = (
     Filter("host_port", "host-mode port already in use on {}", _host_ports),
     Filter("max_replicas", "max replicas per node limit exceed on {}", _max_replicas),
 )
-REASONS = (NOT_YET, NO_NETWORK, NO_NODES, VOLUME, *(each.reason for each in FILTERS))
+REASONS = (NOT_YET, NO_NETWORK, NO_NODES, VOLUME, NODE_DOWN, *(each.reason for each in FILTERS))
 
 
 def reason_of(task: pb.Task) -> str:

@@ -19,7 +19,7 @@ from swarmlet.api.wire import TASKS_HELD
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
+from swarmlet.manager.scheduler.filters import NODE_DOWN, VOLUME, Pipeline
 from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
@@ -28,6 +28,7 @@ from swarmlet.manager.scheduler.predecessors import (
     replaced_on_nodes,
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.manager.scheduler.stand_ins import STAND_IN_DELAY, absent_tasks, may_run_twice
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.rules.volumes import VolumeKey, has_mounts, local_mounts, volume_names
 from swarmlet.store.store import Transaction
@@ -67,7 +68,8 @@ class Scheduler:
             is_awaited = bool(value.unnamed_volumes) and change.differs(
                 lambda task: len(task.unnamed_volumes)
             )
-            return [KEY] if is_waiting or is_awaited or _left_its_node(change) else []
+            is_decided = isinstance(change.old, pb.Task) and change.old.may_return and not value.may_return
+            return [KEY] if is_waiting or is_awaited or is_decided or _left_its_node(change) else []
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
@@ -91,7 +93,10 @@ class _Pass:
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
         """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
-        until = time_of(task.created_at) + duration
+        return self.waits_since(time_of(task.created_at), duration)
+
+    def waits_since(self, since: datetime, duration: timedelta) -> bool:
+        until = since + duration
         if is_over(until, duration, self.now):
             return False
         self.plan.requeue_at(until)
@@ -111,7 +116,7 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     for group in _group_equivalent(waiting):
         others = []
         for task in _with_inherited(p.view, group):
-            if not (yield from _place_with_volumes(p, task)):
+            if not ((yield from _wait_for_absent(p, task)) or (yield from _place_with_volumes(p, task))):
                 others.append(task)
         yield from _place(p, others)
         yield None
@@ -145,6 +150,31 @@ def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
         groups.setdefault(key, []).append(task)
     in_order = sorted(groups.items(), key=lambda item: str(item[0]))
     return [sorted(tasks, key=lambda t: (t.slot, t.id)) for _, tasks in in_order]
+
+
+def _wait_for_absent(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
+    """Holds a stand-in back while the task that it stands in for is awaited; returns whether that is so."""
+    for absent in absent_tasks(p.view, task):
+        node = p.view.nodes.get(absent.node_id)
+        if node is None:
+            continue
+        if node.status.state != pb.NODE_STATE_DOWN:
+            # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
+            return True
+        # Sticky volumes have a wait of their own.
+        if may_run_twice(p.view, absent) or task.spec.placement.sticky_volumes:
+            continue
+        # A bound task waits for its volume's node, or was sent to another one by a user.
+        binding = p.bindings.of(task)
+        is_bound = bool(binding.node_id or binding.problem)
+        if not is_bound and p.waits_since(time_of(absent.node_lost_at), STAND_IN_DELAY):
+            waiting = (
+                f"waits for {p.view.hostname(node.id)}, which is down and may still run the task before it; "
+                f"after {STAND_IN_DELAY.total_seconds():.0f}s it starts elsewhere"
+            )
+            yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
+            return True
+    return False
 
 
 def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:

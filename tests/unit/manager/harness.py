@@ -342,6 +342,9 @@ class Cluster:
         if not is_occupying(task) or not self._is_up(task.node_id):
             return None
         behaviour = behaviour_of(task)
+        if task.may_return:
+            # The dispatcher keeps its desired state from the agent.
+            desired = pb.TASK_STATE_RUNNING if state >= pb.TASK_STATE_STARTING else pb.TASK_STATE_READY
         if not is_to_run(desired):
             seconds = behaviour.stop_seconds if state >= pb.TASK_STATE_STARTING else 0.0
             return pb.TASK_STATE_SHUTDOWN, seconds

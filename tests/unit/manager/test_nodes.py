@@ -6,6 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.reaper import ORPHANED_AFTER, Reaper
+from swarmlet.manager.returning_tasks import RETURN_WINDOW
 from swarmlet.store.store import Transaction
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
@@ -55,13 +56,13 @@ def test_tasks_of_a_node_that_is_down_are_replaced_at_once() -> None:
         assert [t.slot for t in cluster.running()] == [1, 2, 3, 4]
 
 
-def test_a_node_that_comes_back_stops_what_was_replaced() -> None:
+def test_a_node_that_comes_back_late_stops_what_was_replaced() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_service("web", replicas=4)) as cluster:
         cluster.run(1)
         cluster.unreachable.add(nodes[0].id)
         cluster.set_node(nodes[0], state=pb.NODE_STATE_DOWN)
-        cluster.run(5)
+        cluster.run(RETURN_WINDOW.total_seconds() + 1)
 
         cluster.unreachable.clear()
         cluster.set_node(nodes[0], state=pb.NODE_STATE_READY)
@@ -84,7 +85,7 @@ def test_a_failed_task_is_replaced_beside_one_that_has_an_hour_to_stop_unless_bo
         cluster.run(5)
         (left,) = (node for node in nodes if node.id == cluster.running()[0].node_id)
         cluster.set_node(left, state=pb.NODE_STATE_DOWN)
-        cluster.run(10)
+        cluster.run(RETURN_WINDOW.total_seconds() + 1)
         cluster.set_node(left, state=pb.NODE_STATE_READY)
         cluster.run(10)
         assert len(cluster.serving()) == 2

@@ -16,6 +16,7 @@ from swarmlet.monitoring.problems.detection import (
     node_problem,
     service_problem,
 )
+from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.rows import node_row, service_row, task_row
 from swarmlet.monitoring.view_model import NO_STANDING
@@ -298,3 +299,26 @@ def test_paused_schedules_are_a_problem() -> None:
     (found,) = manager_problems({**NO_STANDING, "leader": "1", "schedulesPaused": True}, {}, ())
 
     assert found.title == "Schedules are paused" and "swarm resume" in found.reason
+
+
+def a_node_with_gaps(name, *gaps):
+    """Each gap is how many minutes ago it ended, and how many seconds it lasted."""
+    node = a_node(name)
+    for minutes_ago, seconds in gaps:
+        gap = node.status.gaps.add(duration_ns=int(seconds * 1e9))
+        gap.ended_at.FromDatetime(NOW - timedelta(minutes=minutes_ago))
+    return node_row(node)
+
+
+def test_three_gaps_in_an_hour_are_a_problem_that_names_the_heartbeat_period_for_them() -> None:
+    nodes = [a_node_with_gaps("w1", (50, 3.4), (20, 6.2), (1, 4)), a_node_with_gaps("w2", (2, 9), (1, 9))]
+
+    problem = gap_problem(nodes, NOW_SECONDS)
+
+    assert problem.title == "Node w1 keeps falling silent"
+    assert problem.reason == "w1 was silent 3 times in the last hour, for up to 6.2 s."
+    assert '"swarmlet swarm update --dispatcher-heartbeat 4s"' in problem.advice
+
+
+def test_old_gaps_and_long_outages_are_no_problem_of_gaps() -> None:
+    assert gap_problem([a_node_with_gaps("w1", (61, 4), (20, 300), (2, 4), (1, 4))], NOW_SECONDS) is None

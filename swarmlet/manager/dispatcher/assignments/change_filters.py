@@ -37,7 +37,8 @@ def endpoint_facts(node: pb.Node) -> object:
 def agent_facts(task: pb.Task) -> object:
     """What a task's agent must be told if it changes: most other facts come from that agent."""
     state = task.status.state
-    return task.node_id, task.desired_state, state < pb.TASK_STATE_ASSIGNED, taskstate.is_terminal(state)
+    desired = task.desired_state, task.may_return
+    return task.node_id, desired, state < pb.TASK_STATE_ASSIGNED, taskstate.is_terminal(state)
 
 
 def role_facts(node: pb.Node) -> object:

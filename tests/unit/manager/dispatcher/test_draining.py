@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 
@@ -159,6 +160,25 @@ async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_c
         await assert_held_back(own, task)
 
         other.confirm()
+        await until_stopped(own, task)
+
+
+async def test_a_task_that_may_return_gets_no_requests_and_is_stopped_only_when_it_is_given_up(
+    connect,
+) -> None:
+    store, a, b, service, task = _world()
+
+    def set_may_return(value: bool, transaction: Transaction) -> None:
+        with transaction.edit(transaction.get(pb.Task, task.id)) as changed:
+            changed.desired_state, changed.may_return = pb.TASK_STATE_SHUTDOWN, value
+
+    await store.update(partial(set_may_return, True))
+    async with leading(store) as dispatcher:
+        own, other = await connect(dispatcher, a), await connect(dispatcher, b)
+        await other.until(lambda: other.endpoint_states(service.id).get(task.id) == DRAINING)
+        await assert_held_back(own, task)
+
+        await store.update(partial(set_may_return, False))
         await until_stopped(own, task)
 
 

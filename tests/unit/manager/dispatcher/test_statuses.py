@@ -160,6 +160,25 @@ async def test_why_a_task_had_to_leave_its_node_is_still_known_when_it_has_stopp
     assert (status.state, status.err) == (pb.TASK_STATE_SHUTDOWN, taskstate.MISPLACED)
 
 
+async def test_that_its_node_was_silent_is_still_known_when_a_task_has_stopped() -> None:
+    task = a_task(a_service(), desired=pb.TASK_STATE_SHUTDOWN, node_id="n1")
+    task.node_lost_at.FromDatetime(NOW)
+    task.status.err = "node was silent for 1m3s"
+
+    status = await status_after(task, pb.TaskStatus(state=pb.TASK_STATE_SHUTDOWN))
+
+    assert status.err == "node was silent for 1m3s"
+
+
+async def test_a_task_without_restarts_that_failed_during_a_gap_has_failed() -> None:
+    task = a_task(a_service(), desired=pb.TASK_STATE_SHUTDOWN, node_id="n1", may_return=True)
+    task.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE
+
+    status = await status_after(task, pb.TaskStatus(state=pb.TASK_STATE_FAILED, err="exit 1"))
+
+    assert (status.state, status.err) == (pb.TASK_STATE_FAILED, "exit 1")
+
+
 async def test_a_task_that_failed_stays_failed_when_its_node_says_so_again() -> None:
     """As every node does for a new leader; the task has been replaced by then."""
     task = a_task(a_service(), state=pb.TASK_STATE_FAILED, node_id="n1")

@@ -9,6 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.taskstate import has_completed, is_occupying
 from swarmlet.manager.orchestrator.jobs import JOBS
+from swarmlet.manager.scheduler.stand_ins import STAND_IN_DELAY
 from tests.builders import NOW, a_global_job, a_job, a_node, a_service, a_task, make_store
 from tests.unit.manager.harness import Cluster
 
@@ -95,7 +96,7 @@ def test_work_of_a_lost_node_is_done_elsewhere_and_counts_once() -> None:
         node = next(n for n in nodes if n.id == lost.node_id)
         cluster.unreachable.add(node.id)
         cluster.set_node(node, state=pb.NODE_STATE_DOWN)
-        cluster.run(1)
+        cluster.run(STAND_IN_DELAY.total_seconds() + 1)
         (second,) = cluster.running("job")
         assert second.node_id != node.id
 

@@ -1,0 +1,208 @@
+"""Decides what becomes of a task that was replaced because its node is down.
+
+Such a node may be dead, or back in a moment, and nobody can know which. So its task is replaced as if the
+node were dead: its desired state is Shutdown, it is in no balancer, and its slot gets a *stand-in*. But while
+`Task.may_return` is set, its agent is not told to stop it. When the node is back, the task is either
+reinstated, and its stand-ins are removed, or it is given up, and stops without having got a request.
+
+Whatever else happens during the gap, such as a deployment or a restore, therefore needs to know nothing of
+this: it finds a task that was replaced, and `_is_wanted` finds what has changed. Nomad's `disconnect` block
+is the model. `scheduler.stand_ins` delays the stand-ins of tasks that must not run twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from enum import Enum, auto
+
+from swarmlet.api import pb
+from swarmlet.api.jobs import runs_of
+from swarmlet.api.taskstate import has_completed, is_desired_up, is_running, is_terminal
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.tasks import (
+    NodeFit,
+    age_order,
+    is_over,
+    shut_down,
+    target_state,
+    time_of,
+    was_assigned,
+)
+from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.scheduler.stand_ins import may_run_twice
+from swarmlet.manager.scheduler.volumes import Bindings
+from swarmlet.rules.backups.jobs import stopped_until
+from swarmlet.rules.departure import REPORT_DELAY, describe_silence
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.watch import Change
+
+RETURN_WINDOW = timedelta(minutes=1)
+"""How long after its node went down a task takes its place back from a stand-in that runs."""
+
+
+class _Verdict(Enum):
+    WAIT = auto()
+    REINSTATE = auto()
+    GIVE_UP = auto()
+
+
+class ReturningTasks:
+    """Keys are service ids, and ("node", id) for the services with such tasks on a node."""
+
+    name = "returning-tasks"
+
+    def keys(self, change: Change) -> Iterable[Key]:
+        match change.current:
+            case pb.Task() as task if task.may_return or change.differs(_stand_in_progress):
+                return [task.service_id]
+            case pb.Service() as service:
+                return [service.id]
+            case pb.Node() as node if change.differs(lambda each: each.status.state):
+                return [("node", node.id)]
+        return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return list(view.tasks.index_keys("may_return"))
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+        plan = Plan()
+        match key:
+            case ("node", str(node_id)):
+                plan.others.extend(t.service_id for t in view.tasks.find("node", node_id) if t.may_return)
+            case str(service_id) if view.tasks.count("may_return", service_id):
+                # The reaper stops the tasks of a service that was removed.
+                if (service := view.services.get(service_id)) is not None:
+                    plan.gradual = _plan_service(PlanContext(view, service, now), plan)
+        return plan
+
+
+def _stand_in_progress(task: pb.Task) -> object:
+    return _may_have_run(task), is_running(task), has_completed(task)
+
+
+def _plan_service(s: PlanContext, plan: Plan) -> Iterator[Edit | None]:
+    for task in sorted(s.view.tasks.find("may_return", s.service.id), key=age_order):
+        match _judge(s, task, plan):
+            case _Verdict.REINSTATE:
+                yield _reinstate(s, task)
+            case _Verdict.GIVE_UP:
+                yield _give_up(s, task)
+            case _Verdict.WAIT:
+                yield None
+
+
+def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
+    node = s.node(task.node_id)
+    slot = s.view.tasks.find("slot", slot_key(task))
+    later = [other for other in slot if age_order(other) > age_order(task)]
+    started = [other for other in later if _may_have_run(other)]
+    if node is None or _is_superseded(s, task, slot, started, plan):
+        return _Verdict.GIVE_UP
+    if is_terminal(task.status.state):
+        # The restart policy has to see a success, or a migration that ended during the gap would run again.
+        has_succeeded = task.status.state == pb.TASK_STATE_COMPLETE and not started
+        return _Verdict.REINSTATE if has_succeeded and not s.revision.is_outdated(task) else _Verdict.GIVE_UP
+    if s.node_fit(task) is NodeFit.LOST:
+        return _Verdict.WAIT
+    if not _is_wanted(s, task, slot, started):
+        return _Verdict.GIVE_UP
+    # After a reboot the stored state still says Running. A stand-in must not make room for a dead task.
+    reports_due = time_of(node.status.reports_due_at)
+    if not is_over(reports_due, REPORT_DELAY, s.now):
+        plan.requeue_at(reports_due)
+        return _Verdict.WAIT
+    is_behind = task.status.state < pb.TASK_STATE_RUNNING and any(map(is_running, later))
+    return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
+
+
+def _may_have_run(task: pb.Task) -> bool:
+    """Whether the task's node was allowed to start it. That it has started may not be known yet."""
+    if not was_assigned(task):
+        return False
+    is_allowed = task.desired_state in (pb.TASK_STATE_RUNNING, pb.TASK_STATE_COMPLETE)
+    has_begun = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_COMPLETE
+    return is_allowed or has_begun or task.HasField("running_since") or task.HasField("node_lost_at")
+
+
+def _is_superseded(
+    s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task], plan: Plan
+) -> bool:
+    """Whether another task has taken the place for good, whenever the node comes back."""
+    if task.HasField("job_iteration"):
+        is_done = any(has_completed(other) and other.job_iteration == task.job_iteration for other in slot)
+        if is_done or task.job_iteration.index not in runs_of(s.service.job_status):
+            return True
+    # A stand-in with data may have acknowledged writes. Going back would hide them, and on a shared volume
+    # the two tasks would write side by side.
+    if started and not all(may_run_twice(s.view, each) for each in (task, *started)):
+        return True
+    if not any(is_running(other) and s.is_healthy(other) for other in started):
+        return False
+    window_end = time_of(task.node_lost_at) + RETURN_WINDOW
+    if is_over(window_end, RETURN_WINDOW, s.now):
+        return True
+    plan.requeue_at(window_end)
+    return False
+
+
+def _is_wanted(s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task]) -> bool:
+    """Whether the task would still run where it is if its node had never been down."""
+    if s.node_fit(task) is not NodeFit.FITS or stopped_until(s.service, s.now) is not None:
+        return False
+    # The volume may have been restored or claimed elsewhere, or be on its way there.
+    binding = Bindings(s.view).of(task)
+    if binding.problem or binding.node_id not in ("", task.node_id):
+        return False
+    if any(is_desired_up(other) and age_order(other) < age_order(task) for other in slot):
+        # It was about to take over from a task that still serves.
+        return False
+    if task.HasField("job_iteration") or not s.revision.is_outdated(task):
+        return True
+    if s.is_held_back:
+        # The stable revision stays, but not with a secret that has been rotated since.
+        stable = s.service.gate.stable.spec.container_spec
+        if task.spec.container_spec.secrets != stable.secrets:
+            return False
+    # An update that is under way replaces it in order, so that it serves while the new image is pulled.
+    is_unfinished = s.is_updating or s.is_paused or s.is_held_back
+    return is_unfinished and all(other.spec == task.spec for other in started)
+
+
+@edit
+def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
+    """Makes the task the desired one of its slot again. This is the one case where a desired state goes back.
+
+    The stand-ins are removed, not kept as history: a slot's newest task says where its data is, and
+    whether its restart policy has given up.
+    """
+    task = tx.get(pb.Task, planned.id)
+    if task is None or not task.may_return or tx.get(pb.Service, task.service_id) != s.service:
+        return
+    if _judge(s, task, Plan()) is not _Verdict.REINSTATE:
+        return
+    # Writing the stand-ins also conflicts with an orchestrator that lets one start at this moment.
+    for stored in tx.view.tasks.find("slot", slot_key(task)):
+        other = tx.get(pb.Task, stored.id)
+        is_later = other is not None and age_order(other) > age_order(task)
+        if other is not None and is_later and other.desired_state < pb.TASK_STATE_REMOVE:
+            shut_down(tx, other, pb.TASK_STATE_REMOVE, s.now)
+    with tx.edit(task) as changed:
+        changed.desired_state = target_state(task)
+        changed.may_return = False
+        changed.ClearField("node_lost_at")
+        changed.status.ClearField("err")
+
+
+@edit
+def _give_up(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
+    """Lets the task's agent learn that it is to stop."""
+    task = tx.get(pb.Task, planned.id)
+    if task is None or not task.may_return:
+        return
+    node = tx.get(pb.Node, task.node_id)
+    with tx.edit(task) as changed:
+        changed.may_return = False
+        if node is not None and not is_terminal(task.status.state):
+            changed.status.err = describe_silence(node, time_of(task.node_lost_at), s.now) or task.status.err

@@ -1,0 +1,48 @@
+"""The problem of nodes that keep missing their heartbeats for a moment.
+
+Each single gap is over before it would be posted as a node that is down.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+from swarmlet.monitoring.problems.detection import WARNING, Problem
+from swarmlet.monitoring.rows import Row
+
+GAPS_MIN: Final = 3
+WINDOW_SECONDS: Final = 3600.0
+GAP_SECONDS_MAX: Final = 60.0
+"""A longer silence is an outage, which no heartbeat period should hide."""
+_NODES_MAX: Final = 10
+
+
+def gap_problem(nodes: Iterable[Row], now: float) -> Problem | None:
+    """Returns one problem for all nodes with repeated gaps: their cause is often the same."""
+    repeated = {node["name"]: gaps for node in nodes if len(gaps := _recent_gaps(node, now)) >= GAPS_MIN}
+    if not repeated:
+        return None
+    longest = {name: max(gap["seconds"] for gap in gaps) for name, gaps in repeated.items()}
+    names = sorted(repeated)
+    lines = [
+        f"{name} was silent {len(repeated[name])} times in the last hour, for up to {longest[name]:.1f} s."
+        for name in names[:_NODES_MAX]
+    ]
+    title = f"Node {names[0]} keeps" if len(names) == 1 else f"{len(names)} nodes keep"
+    link = "its link" if len(names) == 1 else "their links and the leader's"
+    # A gap may begin a whole period after the last heartbeat, so two of the three periods have to cover it.
+    period_seconds = math.ceil(max(longest.values()) / 2)
+    advice = (
+        f"Check {link}, and whether a server pauses, as for a snapshot. To sit out such gaps, run "
+        f'"swarmlet swarm update --dispatcher-heartbeat {period_seconds}s"; a lost node is then replaced '
+        f"after {3 * period_seconds} s."
+    )
+    since = min(gaps[GAPS_MIN - 1]["ended"] for gaps in repeated.values())
+    return Problem(WARNING, "node", "gaps", f"{title} falling silent", "\n".join(lines), since, advice)
+
+
+def _recent_gaps(node: Row, now: float) -> list[Row]:
+    recent = (gap for gap in node["gaps"] if now - gap["ended"] < WINDOW_SECONDS)
+    return [gap for gap in recent if gap["seconds"] <= GAP_SECONDS_MAX]
