@@ -1,8 +1,8 @@
-"""Docker's swarm mode with three managers, each an engine in namespaces of its own. Needs root.
+"""Docker's swarm mode, each node an engine in namespaces of its own. Needs root.
 
 Debian: `apt-get install docker.io iptables iproute2`. The engines are on hosts as those of
 a lab are, on a bridge without a way out; clients speak HTTP to an engine's unix socket.
-`writes` and `failover` use this.
+The measurements beside Docker Swarm use this.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Refused(Exception):
 
 @dataclass
 class Host:
-    """One of Docker's managers."""
+    """One of Docker's nodes."""
 
     machine: hosts.Host
     process: subprocess.Popen[bytes] | None = None
@@ -67,9 +67,11 @@ class Host:
 
 
 class Swarm:
-    """Three managers. Made by `fresh_swarm`."""
+    """`count` managers, and after them the workers. Made by `fresh_swarm`."""
 
-    def __init__(self, directory: Path, count: int = 3, root: Path | None = None, link: str = "") -> None:
+    def __init__(
+        self, directory: Path, count: int = 3, root: Path | None = None, link: str = "", workers: int = 0
+    ) -> None:
         """With `root` the hosts have that root file system, and its engine.
 
         With `link`, this machine reaches them through an interface of that name.
@@ -78,14 +80,15 @@ class Swarm:
         self._directory = directory
         self._root = root
         self._groups = f"swarmlet-peer-{os.getpid()}-"
-        self._switch = 0
+        self.switch = 0
         self.hosts = [
             Host(hosts.Host(f"docker{n}", f"10.78.0.{10 + n}", directory / f"h{n}", f"{self._groups}h{n}"))
-            for n in range(1, count + 1)
+            for n in range(1, count + workers + 1)
         ]
+        self.managers = self.hosts[:count]
 
     async def start(self) -> None:
-        self._switch = hosts.start_switch(
+        self.switch = hosts.start_switch(
             os.environ, log=self._directory / "switch.log", machine_link=self._link, network=_NETWORK
         )
         for host in self.hosts:
@@ -94,13 +97,13 @@ class Swarm:
         first, *others = self.hosts
         listen = {"AdvertiseAddr": first.address, "ListenAddr": f"{first.address}:2377"}
         await self.call(first, "POST", "/swarm/init", listen)
-        token = (await self.call(first, "GET", "/swarm"))["JoinTokens"]["Manager"]
+        tokens = (await self.call(first, "GET", "/swarm"))["JoinTokens"]
         for host in others:
             join = {
                 "AdvertiseAddr": host.address,
                 "ListenAddr": f"{host.address}:2377",
                 "RemoteAddrs": [f"{first.address}:2377"],
-                "JoinToken": token,
+                "JoinToken": tokens["Manager" if host in self.managers else "Worker"],
             }
             await self.call(host, "POST", "/swarm/join", join)
         await self.wait_whole()
@@ -112,7 +115,7 @@ class Swarm:
             host.process = await asyncio.to_thread(
                 hosts.boot,
                 host.machine,
-                self._switch,
+                self.switch,
                 os.environ,
                 log=log,
                 root=self._root and rootfs.prepare(self._root),
@@ -174,9 +177,9 @@ class Swarm:
     async def _is_whole(self) -> bool:
         with contextlib.suppress(Refused, aiohttp.ClientError, TimeoutError):
             nodes = await self.call(self.hosts[0], "GET", "/nodes")
-            statuses = [node.get("ManagerStatus", {}) for node in nodes]
+            statuses = [node["ManagerStatus"] for node in nodes if "ManagerStatus" in node]
             return (
-                len(statuses) == len(self.hosts)
+                len(statuses) == len(self.managers)
                 and all(status.get("Reachability") == "reachable" for status in statuses)
                 and any(status.get("Leader") for status in statuses)
             )
@@ -189,8 +192,8 @@ class Swarm:
                 await self.kill(host)
             await self._close(host)
             host.forget_network()
-        if self._switch:
-            os.kill(self._switch, signal.SIGKILL)
+        if self.switch:
+            os.kill(self.switch, signal.SIGKILL)
             processes.reap()
         processes.remove_groups(self._groups)
 
@@ -201,7 +204,9 @@ class Swarm:
 
 
 @contextlib.asynccontextmanager
-async def fresh_swarm(managers: int = 3, root: Path | None = None, link: str = "") -> AsyncIterator[Swarm]:
+async def fresh_swarm(
+    managers: int = 3, root: Path | None = None, link: str = "", workers: int = 0
+) -> AsyncIterator[Swarm]:
     """A new swarm that is gone when the context ends. Raises PeerMissing with the reason."""
     try:
         hosts.require()
@@ -209,7 +214,7 @@ async def fresh_swarm(managers: int = 3, root: Path | None = None, link: str = "
         raise PeerMissing(error.message) from error
     # Short: a socket's path has at most 107 characters.
     with tempfile.TemporaryDirectory(prefix="swlp-", dir="/tmp", ignore_cleanup_errors=True) as directory:
-        swarm = Swarm(Path(directory), managers, root, link)
+        swarm = Swarm(Path(directory), managers, root, link, workers)
         try:
             await swarm.start()
             yield swarm

@@ -79,7 +79,7 @@ def main(name: str, *settings: str) -> None:
         os.nice(-15)
     device = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_WITHOUT_HEADER))
-    print("up", flush=True)
+    os.write(sys.stdout.fileno(), b"up\n")
     delay, loss, rate, queue = map(float, settings)
     relay(device, Wire(delay, loss, rate, queue))
 
