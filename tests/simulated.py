@@ -119,6 +119,9 @@ class SimulatedRuntime:
         self._tasks: dict[str, _SimulatedTask] = {}
         self._last_pid = 1000
 
+    async def ping(self) -> None:
+        pass
+
     async def describe(self) -> pb.NodeDescription:
         return pb.NodeDescription(
             hostname=self.hostname,

@@ -314,7 +314,7 @@ class Agent:
                 work.result()
 
     async def _receive(self, session: LinkSession, messages: AsyncIterator[pb.ManagerMessage]) -> None:
-        publisher = LogPublisher(self._node_id, self._link, self._worker)
+        publisher = LogPublisher(self._node_id, self._link, self._worker, self._runtime)
         examinations = NetworkDiagnostics(
             self._link, self._network, self._worker, now=self._now, address=self._known_address
         )

@@ -1,13 +1,15 @@
 """Sends the logs of this node's tasks to a manager that asked for them.
 
 One reader per subscription; its batches are bounded in lines and bytes, and its queue
-in lines, so a slow manager slows the reading and nothing piles up.
+in lines, so a slow manager slows the reading and nothing piles up. A hung engine would keep
+a reader waiting without a word, so the runtime is pinged meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 
 import structlog
 
@@ -19,14 +21,21 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.logposition import options_for
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.rules.routes.router import is_router
-from swarmlet.runtime.base import LogRecord
+from swarmlet.runtime.base import LogRecord, Runtime, TaskController
 from swarmlet.util.task_set import cancel
 
 BATCH_LINES_MAX = 200
 BATCH_BYTES_MAX = 256 * 1024
 QUEUE_LINES_MAX = 2 * BATCH_LINES_MAX
+PING_SECONDS = 5.0
+"""The pause between two pings of the runtime, and how long one may take."""
 
-_Lines = asyncio.Queue[pb.LogLine | str | None]
+
+class _EndOfHistory:
+    """All lines that existed before a subscription with follow have come before this."""
+
+
+_Lines = asyncio.Queue[pb.LogLine | str | _EndOfHistory | None]
 """Lines, reasons why there are none of some task, and None at the end."""
 
 log = structlog.get_logger(__name__)
@@ -35,10 +44,11 @@ log = structlog.get_logger(__name__)
 class LogPublisher:
     """All subscriptions of one session."""
 
-    def __init__(self, node_id: str, link: ManagerLink, worker: Worker) -> None:
+    def __init__(self, node_id: str, link: ManagerLink, worker: Worker, runtime: Runtime) -> None:
         self._node_id = node_id
         self._link = link
         self._worker = worker
+        self._runtime = runtime
         self._readers: dict[str, asyncio.Task[None]] = {}
 
     def subscribe(self, subscription: pb.LogSubscription) -> None:
@@ -57,46 +67,76 @@ class LogPublisher:
     async def _publish(self, subscription: pb.LogSubscription) -> None:
         lines: _Lines = asyncio.Queue(QUEUE_LINES_MAX)
         reading = asyncio.create_task(self._read_all(subscription, lines))
+        pinging = asyncio.create_task(self._report_hang(subscription.options, lines))
         try:
-            await self._link.publish_logs(_batches(subscription.id, lines))
+            await self._link.publish_logs(_batches(subscription, lines))
         except SwarmletError as error:
             # The reader has gone, or the session has ended.
             log.debug("log subscription ended", subscription=subscription.id, error=str(error))
         finally:
-            await cancel(reading)
+            await cancel(reading, pinging)
+
+    async def _report_hang(self, options: pb.LogOptions, lines: _Lines) -> None:
+        """Says so if the runtime stops responding. Without follow, that ends the subscription."""
+        try:
+            while True:
+                # A runtime that is not running makes the reads fail, with a better reason.
+                with suppress(SwarmletError):
+                    await asyncio.wait_for(self._runtime.ping(), PING_SECONDS)
+                await asyncio.sleep(PING_SECONDS)
+        except TimeoutError:
+            await lines.put(f"its engine has not responded for {PING_SECONDS:.0f} s")
+        if not options.follow:
+            await lines.put(None)
 
     async def _read_all(self, subscription: pb.LogSubscription, lines: _Lines) -> None:
-        reads = [
-            self._read(task_id, subscription.options, lines) for task_id in subscription.selector.task_ids
-        ]
-        await asyncio.gather(*reads)
+        options = subscription.options
+        caught_up = {task_id: asyncio.Event() for task_id in subscription.selector.task_ids}
+
+        async def read(task_id: str) -> None:
+            await self._read(task_id, options_for(task_id, options), lines, caught_up[task_id])
+            caught_up[task_id].set()
+
+        marking = [_mark_end_of_history(caught_up.values(), lines)] if options.follow else []
+        await asyncio.gather(*map(read, caught_up), *marking)
         await lines.put(None)
 
-    async def _read(self, task_id: str, options: pb.LogOptions, lines: _Lines) -> None:
+    async def _read(
+        self, task_id: str, options: pb.LogOptions, lines: _Lines, caught_up: asyncio.Event
+    ) -> None:
+        """With follow, sets `caught_up` once the task's existing lines are in the queue."""
         machine = await self._worker.assigned(task_id)
         if machine is None:
             await lines.put(f"task {task_id} is not on the node any more")
             return
-        if options.follow:
+        if machine.status.state < pb.TASK_STATE_STARTING:
+            if not options.follow:
+                return
+            caught_up.set()
             await machine.reached(pb.TASK_STATE_STARTING)
-        elif machine.status.state < pb.TASK_STATE_STARTING:
-            return
         try:
-            async for record in machine.controller.logs(options_for(task_id, options)):
+            # An engine's stream does not show where the existing lines end.
+            last = await _last_existing(machine.controller, options) if options.follow else None
+            if last is None:
+                caught_up.set()
+            async for record in machine.controller.logs(options):
                 await lines.put(_line(self._node_id, machine.task, record))
+                if last is not None and _has_reached(record, last):
+                    caught_up.set()
         except Exception as error:
             log.warning("cannot read logs", task=task_id, error=str(error))
             await lines.put(f"logs of task {container_name(machine.task)} cannot be read: {error}")
 
 
-async def _batches(subscription_id: str, lines: _Lines) -> AsyncIterator[pb.LogBatch]:
+async def _batches(subscription: pb.LogSubscription, lines: _Lines) -> AsyncIterator[pb.LogBatch]:
     """Sends what there is without waiting for more; an error is the last thing in its batch.
 
     The first is empty: it tells the manager whose lines are missing if the connection breaks.
     """
-    yield pb.LogBatch(subscription_id=subscription_id)
+    has_more_history = subscription.options.follow
+    yield pb.LogBatch(subscription_id=subscription.id, has_more_history=has_more_history)
     while True:
-        batch = pb.LogBatch(subscription_id=subscription_id)
+        batch = pb.LogBatch(subscription_id=subscription.id)
         size_bytes = 0
         line = await lines.get()
         while isinstance(line, pb.LogLine):
@@ -107,10 +147,36 @@ async def _batches(subscription_id: str, lines: _Lines) -> AsyncIterator[pb.LogB
             line = lines.get_nowait()
         if isinstance(line, str):
             batch.error = line
+        if isinstance(line, _EndOfHistory):
+            has_more_history = False
+        batch.has_more_history = has_more_history
         batch.last = line is None
         yield batch
         if batch.last:
             return
+
+
+async def _last_existing(controller: TaskController, options: pb.LogOptions) -> LogRecord | None:
+    """The newest line that a reader with these options gets before any new one."""
+    if options.tail == 0:
+        return None
+    request = pb.LogOptions()
+    request.CopyFrom(options)
+    request.follow = False
+    request.tail = 1
+    records = [record async for record in controller.logs(request)]
+    return records[-1] if records else None
+
+
+def _has_reached(record: LogRecord, last: LogRecord) -> bool:
+    # Several lines can have the same time.
+    return record.timestamp > last.timestamp or (record.timestamp, record.data) == (last.timestamp, last.data)
+
+
+async def _mark_end_of_history(caught_up: Iterable[asyncio.Event], lines: _Lines) -> None:
+    for event in caught_up:
+        await event.wait()
+    await lines.put(_EndOfHistory())
 
 
 def _line(node_id: str, task: pb.Task, record: LogRecord) -> pb.LogLine:

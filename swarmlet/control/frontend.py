@@ -56,7 +56,9 @@ async def followed_logs(
                 async for response in responses:
                     led_at = clock.time()
                     new = position.new_of(response.lines)
-                    yield pb.ServiceLogsResponse(lines=new, warnings=response.warnings)
+                    yield pb.ServiceLogsResponse(
+                        lines=new, warnings=response.warnings, is_history=response.is_history
+                    )
             return
         except Unavailable:
             if clock.time() - requested_at > _ATTEMPT_TIMEOUT_SECONDS:

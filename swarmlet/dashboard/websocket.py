@@ -219,14 +219,18 @@ def logs_request(requested: Mapping[str, Any]) -> pb.ServiceLogsRequest:
 
 
 async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Messages:
-    """Yields lines in batches. If the client falls behind, keeps the newest and says how many are missing."""
+    """Yields lines in batches. If the client falls behind, keeps the newest and says how many are missing.
+
+    The lines that existed before are held back until all have come, and sorted by time.
+    """
     waiting: deque[list[Any]] = deque()
     warnings: list[str] = []
     left_out = letters = 0
+    is_history = False
     updates = asyncio.Event()
 
     async def read() -> None:
-        nonlocal left_out, letters
+        nonlocal waiting, left_out, letters, is_history
         try:
             async for response in responses:
                 for row in map(line_row, response.lines):
@@ -236,7 +240,11 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
                     letters -= len(waiting.popleft()[3])
                     left_out += 1
                 warnings.extend(response.warnings)
-                updates.set()
+                if is_history and not response.is_history:
+                    waiting = deque(sorted(waiting, key=lambda row: row[0]))
+                is_history = response.is_history
+                if not is_history:
+                    updates.set()
         finally:
             updates.set()
 

@@ -38,6 +38,13 @@ TASKS_LISTED_MAX = 10
 ERROR_LENGTH_MAX = 1_000
 SESSION_END_SECONDS = 2.0
 """How long a node's session may outlast its lost connection for logs before these are asked for again."""
+RESPONSE_SECONDS = 5.0
+"""How long a node may take to respond at all. It may count as Ready for much longer than that."""
+HISTORY_SECONDS = 5.0
+"""How long a reader who follows is told at most to wait for more of the existing lines."""
+
+_END_OF_HISTORY = pb.ServiceLogsResponse()
+"""In a reader's queue, where it takes no room."""
 
 log = structlog.get_logger(__name__)
 
@@ -60,7 +67,7 @@ class LogBroker:
         Without follow it ends when every node has sent its lines. With follow it ends when the selected tasks
         have ended or, for services, when all of the services were removed; a node that was disconnected
         continues where it stopped. Raises NotFound for services that do not exist. Lines of one task are in
-        order; lines of different tasks are not.
+        order; lines of different tasks are not. A warning names each node that is away or does not respond.
         """
         if subject.has_services and not subject.services(self.store.view):
             raise NotFound(f"service {subject.service_id or 'with label ' + subject.service_label} not found")
@@ -68,11 +75,15 @@ class LogBroker:
         follower: asyncio.Task[None] | None = None
         try:
             reading.add(self._tasks(subject))
+            if options.follow:
+                reading.begin_history()
             if subject.has_services and options.follow:
                 reading.open_ended = True
                 follower = asyncio.create_task(self._follow(reading, subject))
             while (response := await reading.next()) is not None:
                 yield response
+            if options.follow and reading.is_incomplete:
+                yield pb.ServiceLogsResponse(is_incomplete=True)
         finally:
             await cancel(follower)
             reading.close()
@@ -90,6 +101,7 @@ class LogBroker:
                 if part is None or part.node_id != node_id:
                     raise NotFound("log subscription has ended")
                 subscription_id = batch.subscription_id
+                part.stop_timer()
                 try:
                     check_log_batch(batch)
                 except InvalidArgument as error:
@@ -159,6 +171,8 @@ class _Reading:
 
     def __init__(self, broker: LogBroker, options: pb.LogOptions) -> None:
         self.open_ended = False
+        self.is_incomplete = False
+        """Whether a node has reported an error, or was given up before its last line."""
         self._broker = broker
         self._options = options
         self._position = LogPosition(options, broker.now())
@@ -168,8 +182,13 @@ class _Reading:
         self._queue: asyncio.Queue[pb.ServiceLogsResponse | None] = asyncio.Queue()
         self._room = asyncio.Semaphore(QUEUE_BATCHES_MAX)
         self._warnings: dict[str, None] = {}
-        self._reported: set[tuple[str, str]] = set()
-        """Which tasks' logs are missing, and why: what was said once is not repeated."""
+        self._reported: set[tuple[str, str, str]] = set()
+        """Which nodes' and tasks' logs are missing, and why: what was said once is not repeated."""
+        self._with_history: set[_Part] = set()
+        """The parts that have more existing lines to send."""
+        self._history_timer: asyncio.TimerHandle | None = None
+        self._is_history = False
+        """Whether `next` has yet to return `_END_OF_HISTORY`."""
 
     def add(self, tasks: Iterable[pb.Task]) -> None:
         """Subscribes to what is new among the tasks, one subscription per node."""
@@ -185,17 +204,28 @@ class _Reading:
             part = _Part(self, node_id, frozenset(task_ids))
             self._parts[part] = asyncio.create_task(self._keep(part))
 
+    def begin_history(self) -> None:
+        """Marks responses as history until the nodes added so far have sent their existing lines."""
+        self._with_history = set(self._parts)
+        if self._with_history:
+            self._is_history = True
+            self._history_timer = asyncio.get_running_loop().call_later(HISTORY_SECONDS, self._end_history)
+
     async def next(self) -> pb.ServiceLogsResponse | None:
         """The next lines or warnings; None when there will be no more."""
         while True:
             if self._warnings:
                 warnings, self._warnings = list(self._warnings), {}
-                return pb.ServiceLogsResponse(warnings=warnings)
+                return pb.ServiceLogsResponse(warnings=warnings, is_history=self._is_history)
             if self._queue.empty() and not self._parts and not self.open_ended:
                 return None
             response = await self._queue.get()
+            if response is _END_OF_HISTORY:
+                self._is_history = False
+                return pb.ServiceLogsResponse()
             if response is not None:
                 self._room.release()
+                response.is_history = self._is_history
                 return response
 
     def expect_no_more(self) -> None:
@@ -203,7 +233,7 @@ class _Reading:
         self.open_ended = False
         self._waits_for_nodes = False
         for part in [part for part in self._parts if part.is_away]:
-            self._end(part)
+            self._give_up(part)
         self.wake()
 
     def wake(self) -> None:
@@ -224,7 +254,10 @@ class _Reading:
         else:
             self._room.release()
         if batch.error:
+            self.is_incomplete = True
             self._warn(part.node_id, f"says: {batch.error[:ERROR_LENGTH_MAX]}", [""])
+        if not batch.has_more_history:
+            self._expect_no_history(part)
         if batch.last:
             self._end(part)
 
@@ -239,6 +272,7 @@ class _Reading:
     async def _keep(self, part: _Part) -> None:
         """Reads until the node has sent everything or, without follow, is gone for more than a moment."""
         sessions, options = self._broker.sessions, self._options
+        self._start_timer(part)
         is_there = await sessions.connected(part.node_id)
         may_go_on = not options.follow
         while True:
@@ -247,6 +281,7 @@ class _Reading:
                 self._broker.close(part)
                 if may_go_on and await sessions.returns(part.node_id):
                     may_go_on = False
+                    self._start_timer(part)
                     options = self._position.resumed(part.task_ids)
                     continue
                 self._warn_of(part, "was disconnected")
@@ -254,13 +289,35 @@ class _Reading:
                 self._warn_of(part, "is not available")
             if not self._waits_for_nodes:
                 break
+            part.stop_timer()
+            self._expect_no_history(part)
             part.is_away = True
             is_there = await sessions.connected(part.node_id, is_patient=True)
             part.is_away = False
             if not is_there:
                 break
             options = self._position.resumed(part.task_ids)
-        self._end(part)
+        self._give_up(part)
+
+    def _start_timer(self, part: _Part) -> None:
+        part.stop_timer()
+        part.response_timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self._on_silence, part)
+
+    def _on_silence(self, part: _Part) -> None:
+        self._warn_of(part, "does not respond")
+        if not self._waits_for_nodes:
+            self._give_up(part)
+
+    def _expect_no_history(self, part: _Part) -> None:
+        self._with_history.discard(part)
+        if not self._with_history:
+            self._end_history()
+
+    def _end_history(self) -> None:
+        if self._history_timer is not None:
+            self._history_timer.cancel()
+            self._history_timer = None
+            self._queue.put_nowait(_END_OF_HISTORY)
 
     async def _until_lost(self, part: _Part) -> None:
         """Returns when the node's session has ended, or only the connection on which it sends the lines."""
@@ -268,7 +325,13 @@ class _Reading:
             async with asyncio.timeout(None) as part.timeout:
                 await self._broker.sessions.disconnected(part.node_id)
 
+    def _give_up(self, part: _Part) -> None:
+        self.is_incomplete = True
+        self._end(part)
+
     def _end(self, part: _Part) -> None:
+        part.stop_timer()
+        self._expect_no_history(part)
         waiting = self._parts.pop(part, None)
         if waiting is not None and waiting is not asyncio.current_task():
             waiting.cancel()
@@ -280,10 +343,10 @@ class _Reading:
 
     def _warn(self, node_id: str, what: str, tasks: Sequence[str]) -> None:
         """Queues a warning that the node's logs are incomplete, once for each of the tasks."""
-        updates = [name for name in tasks if (name, what) not in self._reported]
+        updates = [name for name in tasks if (node_id, name, what) not in self._reported]
         if not updates or len(self._reported) >= REPORTED_MAX or len(self._warnings) >= WARNINGS_MAX:
             return
-        self._reported.update((name, what) for name in updates)
+        self._reported.update((node_id, name, what) for name in updates)
         listed = elide(updates, TASKS_LISTED_MAX)
         hostname = self._broker.store.view.hostname(node_id)
         text = f"incomplete log stream: node {hostname} {what}"
@@ -302,6 +365,12 @@ class _Part:
     is_away: bool = False
     timeout: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
     """For the end of the node's session; without a limit until `cut_off`."""
+    response_timer: asyncio.TimerHandle | None = None
+    """Runs until the node's first batch has come."""
+
+    def stop_timer(self) -> None:
+        if self.response_timer is not None:
+            self.response_timer.cancel()
 
     def cut_off(self) -> None:
         """Starts a timeout after the connection for the lines has ended early.

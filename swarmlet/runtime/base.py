@@ -197,6 +197,9 @@ class Runtime(Protocol):
     async def describe(self) -> pb.NodeDescription:
         """The present hostname, platform, resources and engine of this node."""
 
+    async def ping(self) -> None:
+        """Returns at once unless the runtime hangs. Raises SwarmletError if it is not running."""
+
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
     ) -> TaskController: ...

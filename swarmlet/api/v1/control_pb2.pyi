@@ -2783,6 +2783,14 @@ class ServiceLogsResponse(_message.Message):
 
     LINES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    IS_HISTORY_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    is_history: _builtins.bool
+    """With follow: lines that existed before are still being collected, so a reader who sorts them waits.
+    A response without it follows, after a few seconds at most.
+    """
+    is_incomplete: _builtins.bool
+    """With follow, on the last response: lines that a warning has named did not come later either."""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[_dispatcher_pb2.LogLine]: ...
     @_builtins.property
@@ -2794,10 +2802,12 @@ class ServiceLogsResponse(_message.Message):
         *,
         lines: _abc.Iterable[_dispatcher_pb2.LogLine] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        is_history: _builtins.bool = ...,
+        is_incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lines", b"lines", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_history", b"is_history", "is_incomplete", b"is_incomplete", "lines", b"lines", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1292,11 +1292,14 @@ class LogBatch(_message.Message):
     LINES_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
+    HAS_MORE_HISTORY_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     error: _builtins.str
     """Set on the last batch when something could not be read."""
     last: _builtins.bool
     """The node has nothing more to say to this subscription."""
+    has_more_history: _builtins.bool
+    """With follow: more of the lines that existed before the subscription may come after this batch."""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogLine]: ...
     def __init__(
@@ -1306,10 +1309,11 @@ class LogBatch(_message.Message):
         lines: _abc.Iterable[Global___LogLine] | None = ...,
         error: _builtins.str = ...,
         last: _builtins.bool = ...,
+        has_more_history: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "last", b"last", "lines", b"lines", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "has_more_history", b"has_more_history", "last", b"last", "lines", b"lines", "subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -118,6 +118,9 @@ class DockerRuntime(Containers):
         self.cleanup.load(records)
         self._background.begin(self.cleanup.run(changed))
 
+    async def ping(self) -> None:
+        await self.engine.ping()
+
     async def describe(self) -> pb.NodeDescription:
         """Describes the node from the engine's info. Raises EngineUnavailable."""
         info = await self.engine.call(APIClient.info)

@@ -125,6 +125,9 @@ class ProcessRuntime:
         self.background = TaskSet()
         self._noting_logs: asyncio.Task[None] | None = None
 
+    async def ping(self) -> None:
+        """Returns at once: this runtime is a part of the daemon."""
+
     async def describe(self) -> pb.NodeDescription:
         return pb.NodeDescription(
             hostname=self.hostname,

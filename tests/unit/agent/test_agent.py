@@ -591,9 +591,9 @@ async def test_a_follower_gets_the_lines_of_a_task_that_its_node_has_not_heard_o
         # At once: if the connection breaks, the manager has to know what it was for.
         await manager.until(lambda: [batch.subscription_id for batch in manager.log_batches] == ["sub"])
         manager.assign(task)
-        await manager.until(lambda: len(manager.log_batches) > 1)
+        await manager.until(lambda: any(batch.lines for batch in manager.log_batches))
 
-    assert [line.data for line in manager.log_batches[1].lines] == [b"one"]
+    assert [line.data for batch in manager.log_batches for line in batch.lines] == [b"one"]
 
 
 async def test_a_task_starts_after_one_of_its_slot_that_is_to_end(tmp_path: Path) -> None:

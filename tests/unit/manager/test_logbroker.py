@@ -387,3 +387,99 @@ async def test_a_stack_is_followed_with_the_services_that_it_gets() -> None:
         await reader.finished()
 
     assert [list(each.selector.task_ids) for each in agent.subscriptions[:2]] == [[t.id] for t in tasks[:2]]
+
+
+@pytest.mark.parametrize("has_session", [True, False], ids=["cut off", "restarting"])
+async def test_silent_nodes_that_are_still_ready_are_named_and_not_waited_for(
+    monkeypatch: pytest.MonkeyPatch, has_session: bool
+) -> None:
+    monkeypatch.setattr(logbroker, "RESPONSE_SECONDS", 0.05)
+    nodes = [a_node("a"), a_node("b")]
+    service = a_service()
+    # In one slot, as after a replacement.
+    store = make_store(*nodes, service, *(a_task(service, node_id=node.id) for node in nodes))
+
+    async with leading(store) as dispatcher:
+        agents = [await FakeAgent(dispatcher, node.id).connect() for node in nodes if has_session]
+        reader = Reader(_broker(store, dispatcher), service.id)
+        await reader.finished()
+        for agent in agents:
+            await agent.close()
+
+    assert set(reader.warnings) == {
+        f"incomplete log stream: node {store.view.hostname(node.id)} does not respond (web.1)"
+        for node in nodes
+    }
+
+
+async def test_a_follower_is_told_of_a_silent_node_and_gets_its_lines_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(logbroker, "RESPONSE_SECONDS", 0.01)
+    monkeypatch.setattr(logbroker, "HISTORY_SECONDS", 0.02)
+    node, service = a_node(), a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async with leading(store) as dispatcher, asyncio.timeout(TIMEOUT_SECONDS):
+        broker = _broker(store, dispatcher)
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        responses = broker.service_logs(LogSubject(service_id=service.id), FOLLOW)
+        warning = await anext(responses)
+        end_of_history = await anext(responses)
+        await agent.until(lambda: bool(agent.subscriptions))
+        await broker.publish(node.id, _batches(agent, 0, [b"late"]))
+        await store.update(lambda tx: tx.delete(pb.Service, service.id))
+        rest = [response async for response in responses]
+        await agent.close()
+
+    assert warning.warnings == ["incomplete log stream: node h does not respond (web.1)"]
+    assert (warning.is_history, end_of_history.is_history) == (True, False)
+    assert [line.data for response in rest for line in response.lines] == [b"late"]
+    assert not any(response.is_incomplete for response in rest)
+
+
+async def test_following_ends_as_incomplete_if_a_node_never_returns() -> None:
+    node, service = a_node(state=pb.NODE_STATE_DOWN), a_service()
+    store = make_store(node, service, a_task(service, node_id=node.id))
+
+    async with leading(store) as dispatcher, asyncio.timeout(TIMEOUT_SECONDS):
+        responses = _broker(store, dispatcher).service_logs(LogSubject(service_id=service.id), FOLLOW)
+        await anext(responses)
+        await store.update(lambda tx: tx.delete(pb.Service, service.id))
+        rest = [response async for response in responses]
+
+    assert rest[-1].is_incomplete
+
+
+async def test_the_history_lasts_until_every_node_has_sent_its_existing_lines() -> None:
+    nodes = [a_node("a"), a_node("b")]
+    service = a_service()
+    store = make_store(*nodes, service, *(a_task(service, node_id=node.id) for node in nodes))
+
+    async def batch(agent: FakeAgent, text: bytes, *, more: bool) -> AsyncIterator[pb.LogBatch]:
+        lines = [pb.LogLine(data=text)]
+        yield pb.LogBatch(subscription_id=agent.subscriptions[0].id, lines=lines, has_more_history=more)
+
+    async with leading(store) as dispatcher, asyncio.timeout(TIMEOUT_SECONDS):
+        broker = _broker(store, dispatcher)
+        a, b = [await FakeAgent(dispatcher, node.id).connect() for node in nodes]
+        responses = broker.service_logs(LogSubject(service_id=service.id), FOLLOW)
+        first = asyncio.ensure_future(anext(responses))
+        await a.until(lambda: bool(a.subscriptions))
+        await b.until(lambda: bool(b.subscriptions))
+        await broker.publish(a.node_id, batch(a, b"a1", more=False))
+        await broker.publish(b.node_id, batch(b, b"b1", more=True))
+        await broker.publish(b.node_id, batch(b, b"b2", more=False))
+        await broker.publish(a.node_id, batch(a, b"new", more=False))
+        read = [await first, *[await anext(responses) for _ in range(4)]]
+        await responses.aclose()
+        await a.close()
+        await b.close()
+
+    assert [([line.data for line in each.lines], each.is_history) for each in read] == [
+        ([b"a1"], True),
+        ([b"b1"], True),
+        ([b"b2"], True),
+        ([], False),
+        ([b"new"], False),
+    ]

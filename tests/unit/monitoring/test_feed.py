@@ -135,6 +135,19 @@ async def test_of_more_log_lines_than_a_tab_takes_it_gets_the_newest_and_how_man
     assert found[-1] == "3.2499"
 
 
+async def test_a_tab_gets_the_existing_lines_of_all_tasks_in_order() -> None:
+    async def output():
+        for times in ([1, 4], [2, 3]):
+            lines = [pb.LogLine(timestamp={"seconds": time}) for time in times]
+            yield pb.ServiceLogsResponse(lines=lines, is_history=True)
+            await asyncio.sleep(0)
+        yield pb.ServiceLogsResponse()
+
+    times = [line[0] async for message in websocket._newest_lines(output()) for line in message["lines"]]
+
+    assert times == [1, 2, 3, 4]
+
+
 async def test_the_last_warning_reaches_a_tab_that_was_busy_as_the_log_ended() -> None:
     busy = asyncio.Event()
 

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from heapq import heappop, heappush
+from itertools import chain
 from typing import Any
 
 import click
@@ -109,14 +110,14 @@ def write_logs(
     """Prints lines until the stream ends, as the flags say; prefixes are aligned to the names of `services`.
 
     `only` are the ids of the services whose lines are printed. Existing lines are sorted by time across all
-    tasks; with `follow`, new lines are printed as they arrive.
+    tasks; with `follow`, new lines are then printed as they arrive.
 
     When the leader that collects the lines is lost, the next one continues from there. Ends the
-    command with status 1 when lines are missing, unless they may have arrived since (`follow`).
+    command with status 1 when lines are missing. With `follow`, those of a node that has returned are not.
     """
     prefix = _prefixes(client, given, services)
     position = LogPosition(request.options, datetime.now(UTC))
-    has_begun = False
+    has_begun = is_incomplete = False
     reported: set[str] = set()
 
     def send_request() -> pb.ServiceLogsRequest:
@@ -126,10 +127,13 @@ def write_logs(
             requested.options.CopyFrom(position.resumed())
         return requested
 
-    def lines() -> Iterator[pb.LogLine]:
-        nonlocal has_begun
-        for response in client.stream(client.control.ServiceLogs, send_request):
+    responses = client.stream(client.control.ServiceLogs, send_request)
+
+    def lines(*, history_only: bool = False) -> Iterator[pb.LogLine]:
+        nonlocal has_begun, is_incomplete
+        for response in responses:
             has_begun = True
+            is_incomplete = response.is_incomplete
             for warning in response.warnings:
                 if warning not in reported:
                     reported.add(warning)
@@ -137,10 +141,13 @@ def write_logs(
             yield from (
                 line for line in position.new_of(response.lines) if only is None or line.service_id in only
             )
+            if history_only and not response.is_history:
+                return
 
-    for line in lines() if request.options.follow else by_time(lines()):
+    follows = request.options.follow
+    for line in chain(by_time(lines(history_only=follows)), lines()):
         _write(line, prefix, given)
-    if reported and not request.options.follow:
+    if is_incomplete or (reported and not follows):
         raise click.exceptions.Exit(1)
 
 

@@ -125,6 +125,11 @@ class Engine:
             self._version = await agreed_version(self.url)
         return self._version
 
+    async def ping(self) -> None:
+        """Returns when the engine responds. It takes no thread, so other calls cannot delay it."""
+        async with self._stream("/_ping", {}):
+            return
+
     async def watch(self) -> None:
         """Starts the stream of events, which reconnects by itself. Returns once it is connected."""
         if self._reading_events is None:

@@ -65,8 +65,10 @@ def test_logs_are_followed_with_whole_ids_where_asked(daemon: FakeDaemon) -> Non
     assert daemon.asked(pb.ServiceLogsRequest)[0].options.follow
 
 
-@pytest.mark.parametrize(("flags", "said"), [((), "0 1 2 2b 3"), (("--follow",), "1 3 0 2 2b")])
-def test_lines_of_different_tasks_are_in_the_order_of_their_times(
+@pytest.mark.parametrize(
+    ("flags", "said"), [((), "0 1 2 2b 3 4 5"), (("--follow",), "0 1 2 2b 3 5 4")], ids=["all", "follow"]
+)
+def test_existing_lines_of_different_tasks_are_in_the_order_of_their_times(
     daemon: FakeDaemon, flags: tuple[str, ...], said: str
 ) -> None:
     daemon.services[SERVICE_ID] = service()
@@ -80,11 +82,29 @@ def test_lines_of_different_tasks_are_in_the_order_of_their_times(
             line.timestamp.FromSeconds(int(text[0]))
         return pb.ServiceLogsResponse(lines=found)
 
-    daemon.logs = [lines(1, "1", "3"), lines(2, "0", "2", "2b")]
+    history = [lines(1, "1", "3"), lines(2, "0", "2", "2b")]
+    for response in history:
+        response.is_history = bool(flags)
+    daemon.logs = [*history, pb.ServiceLogsResponse(), lines(1, "5"), lines(2, "4")]
 
     result = daemon.run("service", "logs", "--raw", *flags, "web")
 
     assert result.stdout.split() == said.split()
+
+
+@pytest.mark.parametrize(("is_incomplete", "status"), [(False, 0), (True, 1)])
+def test_following_fails_only_if_the_missing_lines_never_came(
+    daemon: FakeDaemon, is_incomplete: bool, status: int
+) -> None:
+    daemon.services[SERVICE_ID] = service()
+    daemon.logs = [
+        pb.ServiceLogsResponse(warnings=["two is down"]),
+        pb.ServiceLogsResponse(is_incomplete=is_incomplete),
+    ]
+
+    result = daemon.run("service", "logs", "--follow", "web")
+
+    assert (result.exit_code, result.stderr) == (status, "two is down\n")
 
 
 def test_more_lines_than_are_sorted_are_shown_too(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,73 @@
+"""What the agent tells of its logs besides the lines: where the existing ones end, and a hung engine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from swarmlet.agent import logs
+from swarmlet.api import pb
+from swarmlet.runtime.base import LogRecord
+from tests import simulated
+from tests.simulated import Behaviour, SimulatedRuntime
+from tests.unit.agent.fakes import FakeManager, an_agent, assigned
+
+
+async def _subscribe(manager: FakeManager, options: pb.LogOptions) -> None:
+    task = assigned()
+    manager.assign(task, complete=True)
+    await manager.until_state(task, pb.TASK_STATE_RUNNING)
+    subscription = pb.LogSubscription(id="sub", selector=pb.LogSelector(task_ids=[task.id]), options=options)
+    manager.say(pb.ManagerMessage(log_subscription=subscription))
+
+
+@pytest.mark.parametrize(("existing", "tail", "sent"), [(1000, -1, 1000), (9, 3, 3), (9, 0, 0), (0, -1, 0)])
+async def test_the_history_ends_after_the_last_existing_line(
+    tmp_path: Path, existing: int, tail: int, sent: int
+) -> None:
+    texts = tuple(map(str, range(existing)))
+    manager, runtime = FakeManager(), SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=texts))
+
+    async with an_agent(manager, runtime, tmp_path):
+        await _subscribe(manager, pb.LogOptions(stdout=True, tail=tail, follow=True))
+        await manager.until(lambda: not all(batch.has_more_history for batch in manager.log_batches))
+
+    *history, end = manager.log_batches
+    assert history
+    assert all(batch.has_more_history for batch in history)
+    assert sum(len(batch.lines) for batch in manager.log_batches) == sent
+    assert not end.last
+
+
+@pytest.mark.parametrize("follow", [False, True])
+async def test_a_hung_engine_is_reported_and_only_a_follower_waits_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, follow: bool
+) -> None:
+    manager, runtime = FakeManager(), SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("one",)))
+    responds = asyncio.Event()
+    read = simulated.SimulatedController.logs
+
+    async def read_later(
+        controller: simulated.SimulatedController, options: pb.LogOptions
+    ) -> AsyncIterator[LogRecord]:
+        await responds.wait()
+        async for record in read(controller, options):
+            yield record
+
+    monkeypatch.setattr(logs, "PING_SECONDS", 0.01)
+    monkeypatch.setattr(runtime, "ping", responds.wait)
+    monkeypatch.setattr(simulated.SimulatedController, "logs", read_later)
+
+    async with an_agent(manager, runtime, tmp_path):
+        await _subscribe(manager, pb.LogOptions(stdout=True, tail=-1, follow=follow))
+        await manager.until(lambda: any(batch.error for batch in manager.log_batches))
+        if follow:
+            responds.set()
+        await manager.until(lambda: any(batch.lines or batch.last for batch in manager.log_batches))
+
+    assert manager.log_batches[1].error.startswith("its engine has not responded")
+    assert any(batch.lines for batch in manager.log_batches) == follow
+    assert any(batch.last for batch in manager.log_batches) != follow
