@@ -6,11 +6,9 @@ The application takes uploads through HTTP, and each test counts those that are 
 import asyncio
 import os
 import shutil
-import signal
 import subprocess
 import sys
 from contextlib import ExitStack
-from dataclasses import replace
 from http.client import HTTPConnection
 
 import pytest
@@ -20,7 +18,6 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
-from swarmlet.lab.hostinit import Plan
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.test_backups import running_site
@@ -332,13 +329,7 @@ def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_l
     assert shop.get("/uploads/upload0") == "upload0"
 
     for node in Lab.load(lab.directory).layout.nodes:
-        plan = Plan.load(node.directory)
-        services = [
-            replace(s, command=[w for w in s.command if w != f"PYTHONPATH={old}"]) for s in plan.services
-        ]
-        replace(plan, services=services).save(node.directory)
-        lab.kill_daemon(node.name, signal.SIGTERM)
-        lab.lab("start", node.name)
+        sources.restart_daemon(lab, node.name, None)
     lab.mend()
     lab.until(lambda: f"Feature Level: {FEATURE_LEVEL}" in lab.swarmlet("system", "info"), "the level")
     lab.until(

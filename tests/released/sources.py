@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+
+from swarmlet.lab.cluster import Lab
+from swarmlet.lab.hostinit import Plan
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,3 +28,18 @@ def archive(commit: str, *paths: str) -> bytes:
 def extract(commit: str, directory: Path, *paths: str) -> None:
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive(commit, *paths), check=True)
+
+
+def restart_daemon(lab, name: str, source: Path | None) -> None:
+    """Restarts the daemon of a lab's host with the extracted `source`; None is this checkout."""
+    directory = Lab.load(lab.directory).layout.node(name).directory
+    plan = Plan.load(directory)
+    services = []
+    for service in plan.services:
+        command = [word for word in service.command if not word.startswith("PYTHONPATH=")]
+        if source is not None and "daemon" in command:
+            command = ["env", f"PYTHONPATH={source}", *command]
+        services.append(replace(service, command=command))
+    replace(plan, services=services).save(directory)
+    lab.kill_daemon(name, signal.SIGTERM)
+    lab.lab("start", name)
