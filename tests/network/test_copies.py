@@ -23,7 +23,7 @@ from tests.network.test_backups import YEARLY, Site, running_site
 pytestmark = [pytest.mark.slow, pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(1500)]
 
 NODES = ("manager1", "worker1")
-PROJECT, TABLE, FILE, STAGING, READ_ONLY, UPGRADE, FROM_FILE, BY_COMMAND = (
+PROJECT, TABLE, MARIADB_TABLE, FILE, STAGING, READ_ONLY, UPGRADE, FROM_FILE, BY_COMMAND = (
     block.text for block in blocks(ROOT / "docs/how-to/copies.md")
 )
 IMAGE, NEW_IMAGE = (f"swarmlet.invalid/{name}:1" for name in ("postgres", databases.NEW_POSTGRES))
@@ -324,8 +324,9 @@ def test_a_new_major_version_loses_no_row(shop):
     assert not shop.sql("shop_db", "SHOW server_version").startswith("18.")
 
 
-def test_mariadb_is_copied_into_a_service_without_backups(shop):
+def test_mariadb_is_copied_into_a_service_without_backups_and_gets_one_table_back(shop):
     shop.import_image("mariadb")
+    image = "swarmlet.invalid/mariadb:1"
 
     def sql(name, statements):
         return shop.inside(name, f'MYSQL_PWD={name} mariadb -h 127.0.0.1 -u app -Ne "{statements}" blog')
@@ -348,7 +349,7 @@ def test_mariadb_is_copied_into_a_service_without_backups(shop):
             "--mount",
             f"source={name}_data,target=/var/lib/mysql",
         )
-        shop.site.lab.create(name, *flags, *backup, "swarmlet.invalid/mariadb:1")
+        shop.site.lab.create(name, *flags, *backup, image)
         shop.site.lab.until(lambda name=name: answers(name), "the database", timeout=240)
     sql(
         "blog",
@@ -361,3 +362,9 @@ def test_mariadb_is_copied_into_a_service_without_backups(shop):
 
     assert sql("copy", "SELECT n FROM posts FOR SYSTEM_TIME ALL ORDER BY n") == "1\n2"
     shop.inside("copy", "healthcheck.sh --connect")
+
+    sql("blog", "DROP TABLE posts")
+    scratch = TABLE.replace("shop_data", "blog_data").replace("postgresql/data postgres:17", f"mysql {image}")
+    shop.shell("\n".join(scratch.splitlines()[:2]))
+    shop.shell(f"export MYSQL_PWD=blog\n{MARIADB_TABLE.replace('blog_db', 'blog')}")
+    assert sql("blog", "SELECT n FROM posts") == "2"

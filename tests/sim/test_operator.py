@@ -105,6 +105,7 @@ def test_a_restore_of_a_volume_ends_when_its_leader_is_replaced():
 
     assert not outcome.violations, "\n".join(outcome.story)
     assert any("shop_data was interrupted, because a manager was lost" in line for line in outcome.story)
+    assert any("Volume shop_data is unchanged" in line for line in outcome.story)
 
 
 def test_an_operator_seed_is_one_history():

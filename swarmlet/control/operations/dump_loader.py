@@ -198,10 +198,8 @@ class DumpLoader:
     async def _until_initialized(self, database: Database) -> None:
         """Waits for the end of the init scripts, and checks that the server is on the new volumes."""
         commands = self._commands
-        if (
-            b"missing"
-            in (await commands.run(in_shell(f"command -v {database.client} || echo missing"))).output
-        ):
+        lookup = await commands.run(in_shell(f"command -v {database.client} >/dev/null || echo missing"))
+        if b"missing" in lookup.output:
             raise FailedPrecondition(
                 f"service {self.service.spec.name} cannot load a dump of {self.policy.database}: "
                 f"its image has no {database.client}"

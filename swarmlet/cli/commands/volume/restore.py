@@ -163,8 +163,7 @@ def _once(client: Client, method: Callable[..., Any], send_request: Callable[[],
 
 def _follow(client: Client, responses: Responses) -> pb.RestoreVolumeResponse:
     """Prints the plan, and returns the result. Raises CliError, which says what data the volumes have."""
-    plan = None
-    reason = "the restore was interrupted, because a manager was lost: it is safe to run it again"
+    plan, reason = None, ""
     try:
         with closing(responses):
             for response in responses:
@@ -184,7 +183,13 @@ def _follow(client: Client, responses: Responses) -> pb.RestoreVolumeResponse:
             raise
         if not isinstance(error, DaemonError) or error.code.name not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
             reason = str(error)
-    raise CliError(reason if plan is None else f"{reason}\n{_live_data(client, plan)}")
+    if plan is None:
+        raise CliError("the restore has ended before it began: run it again")
+    reason = reason or (
+        f"the restore of volume {', '.join(plan.volumes)} was interrupted, because a manager was lost: "
+        "it is safe to run it again"
+    )
+    raise CliError(f"{reason}\n{_live_data(client, plan)}")
 
 
 def _source(snapshot: pb.BackupSnapshot) -> str:
