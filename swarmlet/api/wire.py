@@ -34,3 +34,9 @@ SCHEDULES_PAUSED = (
     "scheduled jobs, updates of followed images, certificate orders or notifications."
 )
 TASKS_HELD = 'waits until "swarmlet swarm restore" has finished; run it again if it was interrupted'
+
+TICK_NS = 100_000_000
+"""The unit of `RaftConfig.election_tick`."""
+ELECTION_TICKS = 10
+"""The default, and the least that has an effect."""
+ELECTION_TICKS_MAX = 100

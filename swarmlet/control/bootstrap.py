@@ -19,15 +19,17 @@ from swarmlet.api.networks import (
     ENCRYPTED_DATA_PATH_PORT,
     VXLAN_PORT,
 )
+from swarmlet.api.wire import ELECTION_TICKS
 from swarmlet.ca import tokens
 from swarmlet.ca.root import CERT_EXPIRY_MIN, NODE_LIFETIME, RootCA
 from swarmlet.ca.rotation import tls_info
 from swarmlet.control.resources.clusters import (
     require_cluster,
     set_unlock_key,
+    validate_cluster_changes,
     validate_cluster_spec,
 )
-from swarmlet.raft.state import ELECTION_TICKS, RaftSettings
+from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import host_of
@@ -215,9 +217,10 @@ def initial_spec(
         spec.acme.CopyFrom(options.acme)
     settings = RaftSettings()
     spec.raft.heartbeat_tick = 1
-    spec.raft.election_tick = ELECTION_TICKS
+    spec.raft.election_tick = options.election_tick or ELECTION_TICKS
     spec.raft.log_entries_for_slow_followers = settings.slow_follower_entries
     validate_cluster_spec(spec, cert_expiry_min=cert_expiry_min)
+    validate_cluster_changes(spec, pb.ClusterSpec())
     return spec
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 from swarmlet.api import pb
@@ -26,7 +27,15 @@ REFUSAL_LENGTH_MAX = 1_000
 
 
 class AgentRpc:
-    def __init__(self, sessions: Sessions, *, rng: random.Random) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        *,
+        rng: random.Random,
+        bulk_transfer: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        """`bulk_transfer` is entered for each call that carries an image or a volume."""
+        self._bulk_transfer = bulk_transfer
         self._sessions = sessions
         self._rng = rng
         self._calls: dict[str, _Call] = {}
@@ -54,7 +63,10 @@ class AgentRpc:
         requested.id = new_id(self._rng)
         self._calls[requested.id] = call
         helpers: list[asyncio.Task[None]] = []
+        transfer = ExitStack()
         try:
+            if _carries_bulk_data(request):
+                transfer.enter_context(self._bulk_transfer())
             is_there = await self._sessions.connected(node_id)
             if not is_there or not self._sessions.send_request(node_id, pb.ManagerMessage(call=requested)):
                 raise Unavailable("it is not available")
@@ -73,6 +85,7 @@ class AgentRpc:
             if not call.is_complete:
                 raise Unavailable("it was disconnected")
         finally:
+            transfer.close()
             del self._calls[requested.id]
             call.ended.set()
             if not call.is_complete:
@@ -121,6 +134,11 @@ class AgentRpc:
         finally:
             lost.cancel()
             over.cancel()
+
+
+def _carries_bulk_data(request: pb.AgentCall) -> bool:
+    operations = {request.image.WhichOneof("operation"), request.volume.WhichOneof("operation")}
+    return not operations.isdisjoint(("export", "receive"))
 
 
 class _Call:

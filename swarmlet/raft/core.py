@@ -8,7 +8,8 @@ Used by `node` only, from one thread at a time. One round of a manager is
 
 so that `advance`, which counts votes for entries and answers callers, only ever sees
 what is on disk. Messages that promise something about the log, the term or the vote
-are marked `after_sync`; the node sends those once the sync is done.
+are marked `after_sync`; the node sends those once the sync is done. `during_sync` has
+what goes on meanwhile.
 
 How it differs from PySyncObj 0.3.17; each point corrects a defect:
   - late acks: nextIndex never falls below matchIndex + 1, and a follower only
@@ -41,8 +42,8 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.features import VersionTooOld
 from swarmlet.raft.directory import LogDiverged
+from swarmlet.raft.during_sync import DuringSync
 from swarmlet.raft.follower import FollowerRole
-from swarmlet.raft.leader import LeaderRole
 from swarmlet.raft.state import DATA, LEADER, Outcome
 from swarmlet.raft.validation import message_error
 from swarmlet.raft.wal import Entry
@@ -54,7 +55,7 @@ APPLY_BYTES_MAX = 16 << 10
 log = structlog.get_logger(__name__)
 
 
-class Core(LeaderRole, FollowerRole):
+class Core(DuringSync, FollowerRole):
     """One manager's protocol. Everything durable is in the journal and the snapshot given."""
 
     def receive(self, sender: str, message: pb.RaftMessage) -> None:
@@ -102,20 +103,19 @@ class Core(LeaderRole, FollowerRole):
                 f"manager has: their logs differ at entry {index}, and entries up to {self.commit_index} are "
                 "committed here. The managers that elected it have lost data, or run on old copies of it"
             )
-        self._follow(sender, message.term, message.sender_address)
+        self._follow(sender, message)
         if message.HasField("append_entries"):
             self._on_append(sender, message.append_entries)
         else:
             self._on_snapshot_chunk(sender, message.snapshot_chunk)
 
-    def _is_stale_generation(self, sender: str, generation: int) -> bool:
-        # Learners and new members learn the group's generation later, from the log.
-        is_known = sender in self.members or sender in self._learners
-        return generation < self.generation and not is_known
-
     def advance(self) -> None:
         """Commits, applies, answers callers, steps down or campaigns. Only what is on disk is counted."""
         now = self.now()
+        if self._is_vote_unsent:
+            # The vote, or the request for votes, leaves only now: the wait for the outcome begins here.
+            self._is_vote_unsent = False
+            self._postpone_election()
         if self.state == LEADER:
             self._advance_commit()
             self._check_quorum(now)

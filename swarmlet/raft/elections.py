@@ -20,32 +20,46 @@ log = structlog.get_logger(__name__)
 class Elections(EngineState):
     was_superseded = False
     """Whether this manager was removed because the group was made anew from another manager."""
+    _last_leader: tuple[str, int] | None = None
+    """A leader and its term, unless it has handed over or closed its connection: a successor is no news."""
 
-    def _follow(self, leader: str, term: int, address: str) -> None:
+    def _follow(self, leader: str, message: pb.RaftMessage) -> None:
         # A leader knows its own address, while the log here may still have an older one.
-        self._note_contact(leader, address)
-        if term > self.term or self.state != FOLLOWER or self.leader_id != leader:
-            self._become_follower(term, leader)
-        self._leader_heard_at = self.now()
+        self._note_contact(leader, message.sender_address)
+        if message.term > self.term or self.state != FOLLOWER or self.leader_id != leader:
+            self._become_follower(message.term, leader)
         self._pre_vote_term = 0
+        self._note_leadership(leader)
+        self._is_leader_transferring = message.is_transferring
+        self._hear_leader(leader, message.append_entries.round or message.snapshot_chunk.round)
+
+    def _hear_leader(self, leader: str, round_: int) -> None:
+        self._leader_heard_at = now = self.now()
+        self._leader_round = leader, self.term, round_
+        self.conditions.record_message(leader, self.term, now, self._settings.heartbeat_seconds)
         self._postpone_election()
+
+    def _note_leadership(self, leader: str) -> None:
+        if self._last_leader is not None and self._last_leader[1] < self.term:
+            self.conditions.record_lost_leader(self._last_leader[0], self.now())
+        self._last_leader = leader, self.term
 
     def _has_live_leader(self) -> bool:
         if self.state == LEADER:
             return True
-        return (
-            self.leader_id is not None
-            and self.now() - self._leader_heard_at < self._settings.election_seconds_min
-        )
+        return self.leader_id is not None and self.now() - self._leader_heard_at < self.election_seconds_min
 
-    def peer_disconnected(self, peer: str) -> None:
+    def peer_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         """Campaigns earlier if this was the leader: when its process dies, the kernel closes its connections.
 
         A leader that is alive reconnects before that, or is still heard by the managers that
-        are asked for a pre-vote. A silent one is given the whole election timeout.
+        are asked for a pre-vote. Bad conditions do not lengthen this wait: they explain silence, but not a
+        closed connection. A connection that has `timed_out` is only silence, and gets the whole timeout.
         """
         super().peer_disconnected(peer)
-        if self.state == FOLLOWER and peer == self.leader_id:
+        if self.state == FOLLOWER and peer == self.leader_id and not timed_out:
+            if self.now() - self._leader_heard_at < self._settings.election_seconds_min:
+                self._last_leader = None
             self._leader_heard_at = float("-inf")
             timeout = self._rng.uniform(*MISSED_LEADER_SHARES) * self._settings.election_seconds_min
             self.election_deadline = min(self.election_deadline, self.now() + timeout)
@@ -56,31 +70,39 @@ class Elections(EngineState):
         return max(0, self._committed_there - self.last_index)
 
     def _campaign(self) -> None:
-        """Asks for pre-votes: only an election that can be won may disturb the others with a new term."""
-        self._postpone_election()
+        """Asks for pre-votes: only an election that can be won may disturb the others with a new term.
+
+        A candidate stays one meanwhile. Votes that slow disks or links have held up then still elect it.
+        """
+        if self.leader_id is not None:
+            log.warning(
+                "the leader is silent; asking for an election", leader=self.leader_id, may_repeat=True
+            )
         self.leader_id = None
+        self._postpone_election()
         if not self._pre_vote_term and self.missing_entries:
             log.warning(
                 "this manager waits for one that has all entries that the last leader had confirmed",
                 last_entry=self.last_index,
                 commit_index=self._committed_there,
             )
-        if self.state == CANDIDATE:
-            self.state = FOLLOWER
-        self._votes = {self.node_id} if self._may_have_all(self._journal[-1][2], self.last_index) else set()
+        is_eligible = self._may_have_all(self._journal[-1][2], self.last_index)
+        self._pre_votes = {self.node_id} if is_eligible else set()
         self._pre_vote_term = self.term + 1
-        if self._votes_suffice():
+        if self._is_majority(self._pre_votes):
             self._start_election()
             return
         self._request_votes(self._pre_vote_term, pre_vote=True, transfer=False)
 
     def _start_election(self, *, transfer: bool = False) -> None:
         self._pre_vote_term = 0
-        self._postpone_election()
+        if transfer:
+            self._last_leader = None
         self.leader_id, self.state = None, CANDIDATE
         self._enter_term(self.term + 1, self.node_id)
+        self._postpone_election()
         self._votes = {self.node_id}
-        if self._votes_suffice():
+        if self._is_majority(self._votes):
             self._lead()
             return
         self._request_votes(self.term, pre_vote=False, transfer=transfer)
@@ -113,6 +135,8 @@ class Elections(EngineState):
         if term > self.term:
             if self._has_live_leader() and not request.transfer:
                 return
+            if request.transfer:
+                self._last_leader = None
             self._become_follower(term, None)
         may_vote = term == self.term and self.state == FOLLOWER and self.voted_for in (None, sender)
         granted = is_current and may_vote
@@ -177,13 +201,13 @@ class Elections(EngineState):
                 self._become_follower(term, None)
             return
         if reply.pre_vote:
-            if self._pre_vote_term == term and self.state == FOLLOWER:
-                self._votes.add(sender)
-                if self._votes_suffice():
+            if self._pre_vote_term == term and self.state != LEADER:
+                self._pre_votes.add(sender)
+                if self._is_majority(self._pre_votes):
                     self._start_election()
         elif self.state == CANDIDATE and term == self.term:
             self._votes.add(sender)
-            if self._votes_suffice():
+            if self._is_majority(self._votes):
                 self._lead()
 
     def _note_leader(self, leader: pb.RaftMember) -> None:
@@ -192,10 +216,13 @@ class Elections(EngineState):
         if leader.node_id != self.node_id and not is_in_touch:
             self._note_contact(leader.node_id, leader.address)
 
-    def _votes_suffice(self) -> bool:
-        return len(self._votes & self.members.keys()) >= self._quorum()
+    def _is_majority(self, voters: set[str]) -> bool:
+        return len(voters & self.members.keys()) >= self._quorum()
 
     def _lead(self) -> None:
+        self._pre_vote_term = 0
+        self._is_leader_transferring = False
+        self._note_leadership(self.node_id)
         self._peer_rounds.clear()
         self._flights.clear()
         self._become_leader()

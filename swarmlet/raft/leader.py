@@ -31,6 +31,7 @@ APPEND_ENTRIES_MAX = 1024
 IN_FLIGHT_BYTES_MAX = 16 << 20
 ENTRY_OVERHEAD_BYTES = 32
 LEARNER_LAG_ENTRIES_MAX = 200
+HUNG_SYNC_SECONDS = 10.0
 COMMIT_NOTIFY_SECONDS = 0.005
 """How long a new commit index waits to be sent together with entries, before it is sent alone."""
 
@@ -181,7 +182,8 @@ class LeaderRole(Elections):
             self._replicate_now = True
 
     def _record_response(self, peer: str, round_: int) -> None:
-        self.heard_at[peer] = self.now()
+        self.heard_at[peer] = now = self.now()
+        self.conditions.record_message(peer, self.term, now, self._settings.heartbeat_seconds)
         # An answer to a round that has not begun proves nothing about it.
         confirmed = min(round_, self._round)
         self._peer_rounds[peer] = max(self._peer_rounds.get(peer, 0), confirmed)
@@ -268,8 +270,13 @@ class LeaderRole(Elections):
 
     def _check_quorum(self, now: float) -> None:
         oldest = self._majority_value(self.heard_at, now, float("-inf"))
-        if now - oldest > self._settings.election_seconds_max:
-            log.warning("stepping down: a majority of the managers does not answer", term=self.term)
+        # The configured timeout first: it is the least, and this runs in every round.
+        if now - oldest > self._settings.election_seconds_max and now - oldest > self.election_seconds_max:
+            log.warning(
+                "stepping down: a majority of the managers does not answer",
+                seconds=round(now - oldest, 1),
+                term=self.term,
+            )
             self._become_follower(self.term, None)
             self._postpone_election()
 
@@ -283,7 +290,14 @@ class LeaderRole(Elections):
         return self._majority_value(self._peer_rounds, float("inf"), 0)
 
     def answering(self) -> frozenset[str]:
-        """Returns the members that answered within one election timeout, this leader included."""
-        since = self.now() - self._settings.election_seconds_max
-        heard = self.heard_at
-        return frozenset(m for m in self.members if m == self.node_id or heard.get(m, float("-inf")) >= since)
+        """Returns the members that answered within one election timeout, this leader included.
+
+        One whose disk hangs does not count: it answers heartbeats, but can confirm nothing.
+        """
+        now, timeout = self.now(), self.election_seconds_max
+
+        def answers(member: str) -> bool:
+            is_heard = now - self.heard_at.get(member, float("-inf")) <= timeout
+            return is_heard and self.conditions.sync_seconds(member, now, timeout) < HUNG_SYNC_SECONDS
+
+        return frozenset(member for member in self.members if member == self.node_id or answers(member))

@@ -2,6 +2,7 @@
 
 The driver is the only user of `core`. It sleeps until something happens or the next heartbeat or election is
 due, and syncs the journal once per round in a thread, so writes that arrive together share one sync.
+Heartbeats and reads go on during a sync that takes long.
 """
 
 from __future__ import annotations
@@ -10,10 +11,8 @@ import asyncio
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
-
-import structlog
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from swarmlet.api import pb
 from swarmlet.api.errors import (
@@ -26,11 +25,12 @@ from swarmlet.api.errors import (
 from swarmlet.raft.consensus import StateMachine
 from swarmlet.raft.core import Core
 from swarmlet.raft.directory import RaftFiles
-from swarmlet.raft.diskwatch import DiskWatch
 from swarmlet.raft.membership import MembershipChanges
+from swarmlet.raft.peers import PeerTransport
 from swarmlet.raft.reachability import Reachability
 from swarmlet.raft.snapshot_transfer import SnapshotManager, restore_at_once
 from swarmlet.raft.state import DATA, LEADER, MEMBERSHIP, NOOP, Outcome, ProposalCallback, RaftSettings
+from swarmlet.raft.syncwatch import SyncWatch
 from swarmlet.raft.waiters import Waiters
 from swarmlet.raft.worker import Worker
 from swarmlet.util.histogram import Histogram
@@ -41,29 +41,8 @@ INBOX_EVENTS_MAX = 256
 PROPOSE_TIMEOUT_SECONDS = 10.0
 COMMIT_NOTE_SECONDS = 1.0
 """How old the commit index on disk may be; it only serves a manager that starts again."""
-
-log = structlog.get_logger(__name__)
-
-
-class PeerTransport(Protocol):
-    """Carries messages between managers: in order, without duplicates, nothing across a reconnect."""
-
-    def set_peers(self, peers: Mapping[str, str]) -> None:
-        """Sets the node ids and addresses to keep connections to.
-
-        Tells PeerEvents when these open and close.
-        """
-
-    def send(self, peer: str, message: pb.RaftMessage) -> None:
-        """Queues a message; it is lost, with everything behind it, when the connection breaks."""
-
-
-class PeerEvents(Protocol):
-    def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
-        """Returns a future if too many messages are waiting: read from no peer until it is done."""
-
-    def on_connected(self, peer: str) -> None: ...
-    def on_disconnected(self, peer: str) -> None: ...
+COMMIT_NOTE_SYNCS = 10
+"""The same in syncs of a slow disk: a write that comes while the note is synced has to wait for it."""
 
 
 class RaftStopped(SwarmletError):
@@ -110,7 +89,6 @@ class RaftNode:
         self._inbox: deque[Callable[[], None]] = deque()
         self._inbox_taken: asyncio.Future[None] | None = None
         self._held: list[tuple[str, pb.RaftMessage]] = []
-        self._held_peers: set[str] = set()
         self._proposals: deque[tuple[bytes, ProposalCallback]] = deque()
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] | None = None
@@ -150,7 +128,7 @@ class RaftNode:
         self._snapshot_manager.core = self.core
         self.core.reached_at = address
         self._settings = self._defaults = settings
-        self._disk = DiskWatch(settings.election_seconds_max, clock=self.core.now, hangs=self._disk_hangs)
+        self._sync_watch = SyncWatch(settings.heartbeat_seconds, clock=self.core.now, tick=self._during_sync)
         self._peers: Mapping[str, str] = {}
         self._waiters = Waiters(self.core)
         self._changes = MembershipChanges(
@@ -167,17 +145,11 @@ class RaftNode:
         """Applies a cluster's spec to the settings that this manager began with."""
         self._settings = self._defaults.tuned(config)
         self.core.configure(self._settings)
-        self._disk.seconds = self._settings.election_seconds_max
-        self._contact.silence_seconds = 2 * self._settings.election_seconds_max
+        self._sync_watch.seconds = self._settings.heartbeat_seconds
 
     @property
     def is_leader(self) -> bool:
-        return self.core.leads and not self._is_stopped and not self._must_step_down_for_disk
-
-    @property
-    def _must_step_down_for_disk(self) -> bool:
-        # A single manager keeps the lead, since no other can take over.
-        return self._disk.is_hanging and len(self.core.members) > 1
+        return self.core.leads and not self._is_stopped
 
     @property
     def term(self) -> int:
@@ -195,7 +167,7 @@ class RaftNode:
     @property
     def leader(self) -> pb.RaftMember | None:
         leader_id = self.core.leader_id
-        if leader_id is None or (leader_id == self.node_id and self._must_step_down_for_disk):
+        if leader_id is None:
             return None
         address = self.core.members.get(leader_id) or self.core.peers.get(leader_id, "")
         # A leader that is no member by this log may be known here before its address is.
@@ -228,6 +200,7 @@ class RaftNode:
         return self.core.answering() if self.core.state == LEADER else frozenset()
 
     def unreachable(self) -> Mapping[str, float]:
+        self._contact.silence_seconds = 2 * self.core.election_seconds_max
         return self._contact.unreachable({*self.core.members} - {self.node_id}, self.core.now())
 
     @property
@@ -238,6 +211,21 @@ class RaftNode:
     def missing_entries(self) -> int:
         return self.core.missing_entries
 
+    def conditions(self) -> pb.RaftConditions:
+        report = self.core.conditions.report(self.core.now())
+        report.configured_timeout_seconds = self._settings.election_seconds_max
+        report.timeout_seconds = self.core.election_seconds_max
+        return report
+
+    @contextmanager
+    def bulk_transfer(self) -> Iterator[None]:
+        """Lengthens the election timeout of all managers while bulk data passes through this one."""
+        self.core.transfers += 1
+        try:
+            yield
+        finally:
+            self.core.transfers -= 1
+
     async def propose(self, data: bytes) -> object:
         return await self._propose(DATA + data)
 
@@ -245,7 +233,8 @@ class RaftNode:
         self._check_leads()
         self._wake()
         try:
-            async with asyncio.timeout(self._settings.election_seconds_max):
+            # A leader that no majority answers steps down before, which ends the wait.
+            async with asyncio.timeout(max(PROPOSE_TIMEOUT_SECONDS, self.core.election_seconds_max)):
                 await self._waiters.read()
         except TimeoutError:
             raise Unavailable("a majority of the managers does not answer") from None
@@ -291,13 +280,15 @@ class RaftNode:
         """Hands the lead to `target`; True once this manager no longer leads.
 
         New writes wait meanwhile, or no target would ever be up to date under load.
-        False after one election timeout; raises Unavailable when this manager stops.
+        False after one election timeout and the target's syncs; raises Unavailable when this manager stops.
         """
         if target not in self.core.members or target == self.node_id:
             return False
         self._handing_over += 1
+        # The target may have to finish a sync, sync the last entries, and then its candidacy.
+        sync_seconds = self.core.conditions.sync_seconds(target, self.core.now())
         try:
-            async with asyncio.timeout(self._settings.election_seconds_max):
+            async with asyncio.timeout(self.core.election_seconds_max + min(3 * sync_seconds, 10.0)):
                 requested = False
                 while self.core.state == LEADER:
                     if not requested and self.core.transfer_leadership(target):
@@ -315,12 +306,18 @@ class RaftNode:
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
         self._contact.record_contact(peer, self.core.now())
-        if self._is_idle and self.core.is_response_only(message):
+        if message.HasField("sync"):
+            self.core.conditions.record_sync(peer, message.sync.number, message.sync.seconds, self.core.now())
+        elif self._is_syncing and self.core.is_reply_to_leader(message):
+            self.core.receive(peer, message)
+        elif self._is_idle and self.core.is_response_only(message):
             # No caller waits for it, and a round would cost more than handling it at once.
             self.core.receive(peer, message)
             if self.core.has_backlog:
                 self._wake()
         else:
+            if self._is_syncing:
+                self.core.receive_during_sync(peer, message)
             self._on_core(lambda: self.core.receive(peer, message))
         if len(self._inbox) < INBOX_EVENTS_MAX:
             return None
@@ -332,9 +329,9 @@ class RaftNode:
         self._contact.connected(peer, self.core.now())
         self._on_core(lambda: self.core.peer_connected(peer))
 
-    def on_disconnected(self, peer: str) -> None:
+    def on_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         self._contact.disconnected(peer, self.core.now())
-        self._on_core(lambda: self.core.peer_disconnected(peer))
+        self._on_core(lambda: self.core.peer_disconnected(peer, timed_out=timed_out))
 
     # ---- the driver
 
@@ -392,7 +389,7 @@ class RaftNode:
             self.core.replicate()
             if journal.dirty:
                 self._is_syncing = True
-                self._disk.write_begins()
+                self._sync_watch.sync_begins()
                 self._begin_sync(self._sync, self._synced)
             else:
                 self._release_messages()
@@ -406,20 +403,21 @@ class RaftNode:
         self._files.journal.sync()
         self.sync_seconds.observe(time.perf_counter() - began)
 
-    def _disk_hangs(self) -> None:
-        """Reports the leadership as lost: another manager leads by now, and this one's agents must find it.
-
-        The protocol itself waits for the disk too, and steps down as soon as that responds.
-        """
-        log.error(
-            "the disk does not respond; until it does, this manager cannot confirm anything",
-            term=self.core.term,
-        )
-        self._waiters.leadership_is((self.is_leader, None, self.core.term))
+    def _during_sync(self, number: int, seconds: float) -> None:
+        try:
+            self.core.tick_during_sync(number, seconds)
+            if self.core.state != LEADER:
+                # This only refuses them, so that their callers turn to the next leader.
+                self.core.take_proposals(self._proposals)
+            leader_id = self.core.leader_id
+            self._contact.leader_is(leader_id, self.core.now())
+            self._waiters.answer_reads((self.is_leader, leader_id, self.core.term), self._not_leader)
+        except Exception as error:
+            self._fail(error)
 
     def _synced(self, error: BaseException | None) -> None:
         self._is_syncing = False
-        self._disk.write_ends()
+        self._sync_watch.sync_ends()
         if self._ended is None or self._ended.done():
             return
         if error is not None:
@@ -473,22 +471,21 @@ class RaftNode:
         now = self.core.now()
         if self._files.journal.dirty or now >= self._commit_note_due:
             self._files.journal.note_commit()
-            self._commit_note_due = now + COMMIT_NOTE_SECONDS
+            sync_seconds = self.core.conditions.sync_seconds(self.node_id, now)
+            self._commit_note_due = now + max(COMMIT_NOTE_SECONDS, COMMIT_NOTE_SYNCS * sync_seconds)
 
     def _on_core(self, event: Callable[[], None]) -> None:
         self._inbox.append(event)
         self._wake()
 
     def _queue_message(self, peer: str, message: pb.RaftMessage, after_sync: bool) -> None:
-        if after_sync or peer in self._held_peers:
+        if after_sync:
             self._held.append((peer, message))
-            self._held_peers.add(peer)
         else:
             self._transport.send(peer, message)
 
     def _release_messages(self) -> None:
         held, self._held = self._held, []
-        self._held_peers.clear()
         for peer, message in held:
             self._transport.send(peer, message)
 
@@ -555,7 +552,7 @@ class RaftNode:
             self._ended.cancel()
         if self._alarm is not None:
             self._alarm.cancel()
-        self._disk.stop()
+        self._sync_watch.stop()
         for _, callback in self._proposals:
             callback(None, Outcome.NOT_LEADER)
         self._proposals.clear()

@@ -56,10 +56,15 @@ class Reachability:
     def _lost_at(self, peer: str, now: float) -> float | None:
         began = now if self._since is None else self._since
         moments = []
-        if peer not in self._connected:
+        if peer not in self._connected and not self._is_reconnecting(peer, now):
             moments.append(self._disconnected_at.get(peer, began))
         if self._leaderless_since is not None:
             silent_since = max(self._heard_at.get(peer, began), self._leaderless_since)
             if now - silent_since > self.silence_seconds:
                 moments.append(silent_since)
         return min(moments, default=None)
+
+    def _is_reconnecting(self, peer: str, now: float) -> bool:
+        """Whether the connection to the peer broke only just, and it was heard since, as on a lossy link."""
+        broken_at = self._disconnected_at.get(peer, float("-inf"))
+        return now - broken_at < self.silence_seconds and self._heard_at.get(peer, broken_at) > broken_at

@@ -29,6 +29,8 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from swarmlet.api import pb
+from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX
+from swarmlet.raft.conditions import Conditions
 from swarmlet.raft.consensus import StateMachine
 from swarmlet.raft.snapshot import Snapshot, SnapshotSource
 from swarmlet.raft.wal import Entry, Journal, JournalCorrupt
@@ -44,9 +46,16 @@ DATA, NOOP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
 ENTRIES_FOR_TRANSFERS_MAX = 50_000
 """How many entries before the newest snapshot are kept for followers that are still sent an older one."""
 CONTACTS_MAX = 8
-ELECTION_TICKS = 10
-ELECTION_TICKS_MAX = 100
 HEARTBEAT_TICKS_MAX = 10
+ADAPTED_SECONDS_MAX = 5.0
+"""How far the shortest election timeout grows by itself."""
+TRANSFER_SECONDS = 3.0
+"""The shortest election timeout while bulk data passes through the leader."""
+STALL_FACTOR = 3
+VOTE_SYNCS = 2
+"""A voter may have to finish one sync before it can begin that of its vote."""
+UNDOUBLED_TERMS = 2
+"""An election and one repetition: votes are split now and then in the best of conditions."""
 
 log = structlog.get_logger(__name__)
 
@@ -208,8 +217,16 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._snapshot_manager = carrier
         self._journal = journal
         self._votes: set[str] = set()
+        self._pre_votes: set[str] = set()
         self._pre_vote_term = 0
         self._leader_heard_at = float("-inf")
+        self._leader_round = "", 0, 0
+        """The leader that was heard last, its term and its newest round."""
+        self._is_vote_unsent = False
+        self.conditions = Conditions()
+        self.transfers = 0
+        """How many images and volumes are passing through this manager."""
+        self._is_leader_transferring = False
         self._waiting: dict[int, tuple[int, ProposalCallback]] = {}
         self._round = 0
         self._peer_rounds: dict[str, int] = {}
@@ -305,7 +322,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._flights.pop(peer, None)
         self._replicate_now = True
 
-    def peer_disconnected(self, peer: str) -> None:
+    def peer_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         self._connected.discard(peer)
         self._transfers.pop(peer, None)
 
@@ -361,12 +378,18 @@ class EngineState(SyncObj):  # type: ignore[misc]
         values.sort(reverse=True)
         return values[len(values) // 2]
 
+    def _is_stale_generation(self, sender: str, generation: int) -> bool:
+        # Learners and new members learn the group's generation later, from the log.
+        is_known = sender in self.members or sender in self._learners
+        return generation < self.generation and not is_known
+
     def _send(self, peer: str, *, after_sync: bool = True, **content: object) -> None:
         message = pb.RaftMessage(term=self.term, **content)  # type: ignore[arg-type]
         self._send_message(peer, message, after_sync or self._journal.term_pending)
 
     def _send_message(self, peer: str, message: pb.RaftMessage, after_sync: bool) -> None:
         message.generation = self.generation
+        message.is_transferring = self.transfers > 0
         self._transmit(peer, message, after_sync)
 
     @property
@@ -374,13 +397,45 @@ class EngineState(SyncObj):  # type: ignore[misc]
         # The log may still have the address from before this manager moved.
         return self.reached_at or self.members.get(self.node_id, "")
 
+    @property
+    def election_seconds_min(self) -> float:
+        """The shortest election timeout at present: the configured one, unless conditions ask for more.
+
+        It doubles with each further term in which nothing was committed, and stays above the time for which
+        links have stalled repeatedly. Slow disks count only during an election: they hold up votes, but no
+        heartbeats. So in a healthy swarm a silent leader is replaced after the configured time.
+        """
+        now, configured = self.now(), self._settings.election_seconds_min
+        committed = self._entry(self.commit_index)
+        fruitless_terms = self.term - committed[2] if committed is not None else 0
+        doublings = min(max(fruitless_terms - UNDOUBLED_TERMS, 0), 10)
+        seconds = max(configured * 2.0**doublings, STALL_FACTOR * self.conditions.stall_seconds(now))
+        if self.leader_id is None:
+            seconds += VOTE_SYNCS * self._majority_sync_seconds(now)
+        elif self._is_leader_transferring or self.transfers:
+            # Bulk data fills a link's queue at once, before any stall could be measured.
+            seconds = max(seconds, TRANSFER_SECONDS)
+        return max(configured, min(seconds, ADAPTED_SECONDS_MAX))
+
+    @property
+    def election_seconds_max(self) -> float:
+        settings = self._settings
+        return self.election_seconds_min * settings.election_seconds_max / settings.election_seconds_min
+
+    def _majority_sync_seconds(self, now: float) -> float:
+        """Returns how slow the disks of a majority are: no vote has to wait for a single slow one."""
+        syncs = sorted(self.conditions.sync_seconds(member, now) for member in self.members)
+        return syncs[(len(syncs) - 1) // 2] if syncs else 0.0
+
     def _postpone_election(self) -> None:
         settings = self._settings
         timeout = self._rng.uniform(settings.election_seconds_min, settings.election_seconds_max)
-        self.election_deadline = self.now() + timeout
+        factor = self.election_seconds_min / settings.election_seconds_min
+        self.election_deadline = self.now() + factor * timeout
 
     def _enter_term(self, term: int, voted_for: str | None) -> None:
         self._SyncObj__setCurrentTerm(term, voted_for)
+        self._is_vote_unsent = self._journal.term_pending and voted_for is not None
 
     def _become_leader(self) -> None:
         self._SyncObj__onBecomeLeader()

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.wire import MESSAGE_BYTES_MAX
-from swarmlet.raft.node import PeerEvents
+from swarmlet.raft.peers import PeerEvents
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
 from swarmlet.transport.tls import caller_host
@@ -32,7 +32,8 @@ from swarmlet.util.task_set import TaskSet
 QUEUE_BYTES_MAX = 64 << 20
 RECONNECT_SECONDS_MIN = 0.05
 RECONNECT_SECONDS_MAX = 0.5
-CONNECT_TIMEOUT_SECONDS = 2.0
+CONNECT_TIMEOUT_SECONDS = 5.0
+"""For three round trips, on a link that may be slow or lose packets."""
 LET_IN = b"\x01"
 
 Connect = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[object]]
@@ -44,7 +45,7 @@ log = structlog.get_logger(__name__)
 
 
 class StreamTransport:
-    """Implements `node.PeerTransport`. `attach` must be called before the first peer is set."""
+    """Implements `peers.PeerTransport`. `attach` must be called before the first peer is set."""
 
     def __init__(self, connect: Connect, *, rng: random.Random) -> None:
         self._connect = connect
@@ -144,7 +145,7 @@ class _Link:
                 await call.ended.wait()
             finally:
                 self._call = None
-                self.events.on_disconnected(self.peer)
+                self.events.on_disconnected(self.peer, timed_out=call.has_timed_out)
             return True
         finally:
             call.abort()
@@ -155,6 +156,7 @@ class _Call(Connection):
 
     def __init__(self) -> None:
         self.is_let_in = False
+        self.has_timed_out = False
         self.settled = asyncio.Event()
         self.ended = asyncio.Event()
 
@@ -170,7 +172,8 @@ class _Call(Connection):
         self.is_let_in = True
         self.settled.set()
 
-    def connection_lost(self, _error: Exception | None) -> None:
+    def connection_lost(self, error: Exception | None) -> None:
+        self.has_timed_out = isinstance(error, TimeoutError)
         self.settled.set()
         self.ended.set()
 
@@ -179,7 +182,7 @@ class PeerStreams:
     """The receiving ends. Peers are identified by their certificates, never by what they send."""
 
     def __init__(self, on_message: OnMessage) -> None:
-        """`on_message`: see `node.PeerEvents`."""
+        """`on_message`: see `peers.PeerEvents`."""
         self._on_message = on_message
         self._current: dict[str, _Stream] = {}
 

@@ -79,6 +79,13 @@ class Waiters:
                     self._for_round.append((round_, index, waiter))
         self.leadership_is(leadership)
 
+    def answer_reads(self, leadership: object, not_leader: Callable[[], NotLeader]) -> None:
+        """As `round_done`, but during a sync: those who wait for the round to end go on waiting."""
+        others = [waiting for waiting in self._for_round if not waiting[0]]
+        self._for_round = [waiting for waiting in self._for_round if waiting[0]]
+        self.round_done(leadership, not_leader)
+        self._for_round += others
+
     def leadership_is(self, leadership: object) -> None:
         if leadership != self._last_leadership:
             self._last_leadership = leadership

@@ -26,6 +26,8 @@ SILENT_SECONDS = 3
 CONNECT_SECONDS = 1.0
 """How long it may take to answer at all, which a machine without power does not. A busy manager may take
 longer for the handshake."""
+PEER_CONNECT_SECONDS = 2.0
+"""The same between managers, which have no other machine to try: enough to repeat a lost packet once."""
 
 
 class Dialer:
@@ -47,9 +49,10 @@ class Dialer:
         Raises OSError (ssl.SSLError is one), InvalidArgument. The caller limits the time.
         """
         host, port = split_address(address)
+        seconds_max = PEER_CONNECT_SECONDS if self._protocol == PEER_PROTOCOL else CONNECT_SECONDS
         transport, _ = await asyncio.get_running_loop().create_connection(
             protocol,
-            sock=await first_connected(host, tls_ports(port), seconds_max=CONNECT_SECONDS),
+            sock=await first_connected(host, tls_ports(port), seconds_max=seconds_max),
             ssl=self._context(),
             server_hostname=peer,
         )

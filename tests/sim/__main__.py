@@ -1,7 +1,8 @@
 """Searches seeds for violations: python -m tests.sim --seeds 0-999
 
 With `--kind raft` each seed is a schedule of raft alone, with `--kind weak-power` one in
-which power fails while something is being written, with `--kind cluster` one of whole
+which power fails while something is being written, with `--kind weather` one in which it must
+work on slow disks and bad links, with `--kind cluster` one of whole
 clusters, with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
 by turns. Prints a line per violating seed with the command that replays it, then totals.

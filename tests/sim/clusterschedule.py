@@ -35,6 +35,7 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
     }
     names = [*(f"m{i}" for i in range(managers)), *(f"w{i}" for i in range(workers))]
     steps = list(_faults(rng, names, seconds))
+    steps += _slow_disks(random.Random(f"disks {seed}"), names[:managers], seconds)
     for number in range(USERS):
         steps += _wishes(random.Random(f"wishes {number} {seed}"), names, number, seconds)
     steps = list(_with_gates(random.Random(f"gates {seed}"), steps, seconds))
@@ -153,6 +154,15 @@ def _faults(rng: random.Random, names: list[str], seconds: float) -> Iterator[St
             act, args = random_fault(rng, names)
             yield Step(at, act, args)
         at += rng.expovariate(rate)
+
+
+def _slow_disks(rng: random.Random, managers: list[str], seconds: float) -> list[Step]:
+    """In some runs the disks of all managers are slow at once, as on shared storage."""
+    if rng.random() < 0.7:
+        return []
+    at = rng.uniform(0, seconds)
+    args = {"seconds": rng.uniform(0, seconds - at), "sync_seconds": rng.choice([0.4, 1.4, 4.0, 8.0])}
+    return [Step(at, "slow_disk", {"name": name, **args}) for name in managers]
 
 
 def random_fault(rng: random.Random, names: list[str]) -> tuple[str, dict[str, Any]]:

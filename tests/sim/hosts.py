@@ -229,7 +229,7 @@ class SimManager(Manager):
         )
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
         self._reports = ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
-        self._calls = AgentRpc(self.dispatcher.sessions, rng=rng)
+        self._calls = AgentRpc(self.dispatcher.sessions, rng=rng, bulk_transfer=self.raft.bulk_transfer)
         self._control = Control(
             self.store,
             now=host.now,

@@ -29,7 +29,7 @@ COMMIT_SECONDS_MAX = 1.0
 """How far apart what was planned together may be committed."""
 OBEY_SECONDS = 5.0
 """How long, while nothing is broken, a task may still be started that is not wanted any more."""
-GIVE_UP_SECONDS = 5.0
+GIVE_UP_SECONDS = 10.0
 """How long a manager may lead on, at most, after others have elected another."""
 BALANCER_SECONDS = NODE_SECONDS
 """How long a shutdown waits for the balancers of a node that does not answer."""

@@ -159,10 +159,11 @@ def votes_counted_by_message() -> Iterator[None]:
     def on_vote_reply(core: Core, sender: str, term: int, reply: pb.VoteReply) -> None:
         if not reply.granted:
             return
-        core._votes.add(f"vote {len(core._votes)}")
-        if reply.pre_vote and core._pre_vote_term == term and len(core._votes) >= core._quorum():
+        votes = core._pre_votes if reply.pre_vote else core._votes
+        votes.add(f"vote {len(votes)}")
+        if reply.pre_vote and core._pre_vote_term == term and len(votes) >= core._quorum():
             core._start_election()
-        elif core.state == 1 and term == core.term and len(core._votes) >= core._quorum():
+        elif core.state == 1 and term == core.term and len(votes) >= core._quorum():
             core._lead()
 
     with _instead(Core, _on_vote_reply=on_vote_reply):
@@ -225,8 +226,9 @@ def addresses_only_from_the_log() -> object:
 
 def votes_of_anybody() -> object:
     def on_vote_reply(core: Core, sender: str, term: int, reply: pb.VoteReply) -> None:
-        core._votes.add(sender)
-        if len(core._votes) < core._quorum():
+        votes = core._pre_votes if reply.pre_vote else core._votes
+        votes.add(sender)
+        if len(votes) < core._quorum():
             return
         if reply.pre_vote:
             core._start_election()

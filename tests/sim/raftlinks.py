@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from swarmlet.api import pb
-from swarmlet.raft.node import PeerEvents
+from swarmlet.raft.peers import PeerEvents
 from tests.sim.network import Connection, End, Network
 from tests.sim.processes import Process
 
@@ -14,7 +14,7 @@ RECONNECT_SECONDS = 0.3
 
 
 class RaftLinks:
-    """`raft.node.PeerTransport`: one connection to each peer for both directions, made again when it broke.
+    """`raft.peers.PeerTransport`: one connection to each peer for both directions, made again when it broke.
 
     The manager with the smaller name makes it.
     """

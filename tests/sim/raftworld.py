@@ -22,12 +22,15 @@ from swarmlet.api.errors import NotLeader, SwarmletError, UnknownOutcome
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.state import LEADER, RaftSettings
+from swarmlet.transport.dialer import SILENT_SECONDS
 from tests.restoring import Whole
 from tests.sim.disks import Disk, DiskFiles
 from tests.sim.leaderships import tell_of_leaderships
 from tests.sim.threads import SimulatedThread
 
 RETRY_SECONDS_MAX = 0.5
+RETRANSMIT_SECONDS = 0.2
+"""What TCP waits beyond the round trip before it first repeats a packet."""
 
 
 class ListMachine:
@@ -127,6 +130,9 @@ class World:
         self.settings = settings or RaftSettings()
         self.delay_seconds = 0.005
         self.sync_seconds = dict.fromkeys(self.names, 0.002)
+        self.round_trip_seconds = self.loss = 0.0
+        self._least_sync_seconds = dict.fromkeys(self.names, 0.0)
+        self._disks_hang_until = dict.fromkeys(self.names, 0.0)
         self.failing_syncs: dict[str, tuple[list[str], bool]] = {}
         """Whose next write loses the power of whom, and whether after it was done."""
         self.failing_disks: dict[str, bool] = {}
@@ -187,6 +193,13 @@ class World:
                 begin()
 
         manager.node._begin_round = begin_unless_paused  # type: ignore[method-assign]
+        tick = manager.node._sync_watch._tick
+
+        def tick_unless_paused(number: int, seconds: float) -> None:
+            if self.time() >= manager.paused_until:
+                tick(number, seconds)
+
+        manager.node._sync_watch._tick = tick_unless_paused
 
     async def _run(self, name: str, node: RaftNode) -> None:
         try:
@@ -216,7 +229,8 @@ class World:
 
     async def _in_thread(self, name: str, call: Callable[[], object]) -> object:
         """A slow disk; power may fail before it has what is written, or after and before anybody knows."""
-        await asyncio.sleep(self.rng.uniform(0, self.sync_seconds[name]))
+        least_seconds = max(self._least_sync_seconds[name], self._disks_hang_until[name] - self.time())
+        await asyncio.sleep(least_seconds + self.rng.uniform(0, self.sync_seconds[name]))
         await self._maybe_lose_power(name, written=False)
         if name in self.failing_disks:
             self._fail_write(name, call)
@@ -246,6 +260,13 @@ class World:
     def fail_disk(self, name: str, seconds: float, *, kept: bool) -> None:
         self.failing_disks[name] = kept
         self._later(seconds, self._mend_disk, name)
+
+    def slow_disks(self, names: list[str], sync_seconds: float) -> None:
+        """From now on, every sync of these managers takes at least so long."""
+        self._least_sync_seconds.update(dict.fromkeys(names, sync_seconds))
+
+    def hang_disk(self, name: str, seconds: float) -> None:
+        self._disks_hang_until[name] = self.time() + seconds
 
     def _mend_disk(self, name: str) -> None:
         self.failing_disks.pop(name, None)
@@ -300,7 +321,7 @@ class World:
         if self.managers.get(a) is caller:
             self.connect(a, b)
 
-    def set_connected(self, a: str, b: str, up: bool) -> None:
+    def set_connected(self, a: str, b: str, up: bool, *, timed_out: bool = False) -> None:
         link = self.links[a, b]
         if link.connected == up:
             return
@@ -313,7 +334,7 @@ class World:
         if up:
             manager.node.on_connected(b)
         else:
-            manager.node.on_disconnected(b)
+            manager.node.on_disconnected(b, timed_out=timed_out)
             self._later(self.rng.uniform(0.05, RETRY_SECONDS_MAX), self._connect_again, a, b, manager)
 
     def break_connection(self, a: str, b: str) -> None:
@@ -337,6 +358,10 @@ class World:
         link = self.links[a, b]
         link.stalled_until = max(link.stalled_until, self.time() + seconds)
 
+    def slow_links(self, round_trip_seconds: float, loss: float = 0.0) -> None:
+        """`loss` is the share of packets that are lost, on all links."""
+        self.round_trip_seconds, self.loss = round_trip_seconds, loss
+
     def pause(self, name: str, seconds: float) -> None:
         if name in self.managers:
             self.managers[name].paused_until = self.time() + seconds
@@ -347,9 +372,24 @@ class World:
         link = self.links[a, b]
         if not link.connected:
             return
-        link.in_flight.append((self.time() + self.rng.uniform(0, self.delay_seconds), data))
+        held_seconds = self._retransmission_seconds()
+        if held_seconds > SILENT_SECONDS:
+            self._later(SILENT_SECONDS, self._time_out, a, b, link.epoch)
+        delay = held_seconds + self.round_trip_seconds / 2 + self.rng.uniform(0, self.delay_seconds)
+        link.in_flight.append((self.time() + delay, data))
         if len(link.in_flight) == 1:
             self._later(0, self._pump, a, b, link.epoch)
+
+    def _retransmission_seconds(self) -> float:
+        """How long TCP takes to get a packet through, with a wait that doubles after each loss."""
+        seconds, wait = 0.0, self.round_trip_seconds + RETRANSMIT_SECONDS
+        while self.loss and self.rng.random() < self.loss:
+            seconds, wait = seconds + wait, 2 * wait
+        return seconds
+
+    def _time_out(self, a: str, b: str, epoch: int) -> None:
+        if self.links[a, b].epoch == epoch:
+            self.set_connected(a, b, False, timed_out=True)
 
     def _pump(self, a: str, b: str, epoch: int) -> None:
         link = self.links[a, b]

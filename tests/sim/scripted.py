@@ -102,7 +102,7 @@ class Player:
         )
 
     def _send(self, peer: str, message: pb.RaftMessage, after_sync: bool) -> None:
-        if after_sync or any(p == peer for p, _ in self._held):
+        if after_sync:
             self._held.append((peer, message.SerializeToString()))
         else:
             self._group.post(self.name, peer, message.SerializeToString())

@@ -24,16 +24,18 @@ from tests.sim.operatorruns import OperatorRun
 from tests.sim.operatorschedule import operator_schedule
 from tests.sim.projectschedule import project_schedule
 from tests.sim.raftruns import play_raft, raft_schedule, weak_power_schedule
+from tests.sim.raftweather import play_weather, weather_schedule
 from tests.sim.schedule import Schedule
 
 SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "raft": raft_schedule,
     "weak-power": weak_power_schedule,
+    "weather": weather_schedule,
     "cluster": cluster_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
 }
-MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator")
+MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "weather", "operator")
 """The kinds of a search of all kinds, by turns."""
 TURNS_MIN = 2
 """What is played in any case, however soon the time is over on a busy machine."""
@@ -78,7 +80,8 @@ def without_collection() -> Iterator[None]:
 
 
 def _play_raft(schedule: Schedule) -> Outcome:
-    world = run_virtually(lambda: play_raft(schedule))
+    player = play_weather if schedule.kind == "weather" else play_raft
+    world = run_virtually(lambda: player(schedule))
     return Outcome(
         schedule.kind, schedule.seed, world.violations, len(world.acknowledged), world.lasted_seconds
     )

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from swarmlet.raft.core import Core
-from swarmlet.raft.diskwatch import DiskWatch
+from swarmlet.raft.syncwatch import SyncWatch
 from tests.sim.clock import run_virtually
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.hosts import SimManager
@@ -75,7 +75,7 @@ def test_a_second_leader_of_a_term_is_reported_of_raft_alone() -> None:
 
 
 def test_a_leader_that_leads_on_while_its_disk_hangs_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DiskWatch, "write_begins", lambda watch: None)
+    monkeypatch.setattr(SyncWatch, "sync_begins", lambda watch: None)
 
     async def hang(world: ClusterWorld, leader: SimManager) -> None:
         world.slow_disk(leader.address, 1e6)

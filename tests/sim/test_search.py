@@ -38,7 +38,8 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "seeds"), [("raft", "0-9"), ("weak-power", "0-4"), ("cluster", "8-9"), ("operator", "0-3")]
+    ("kind", "seeds"),
+    [("raft", "0-9"), ("weak-power", "0-4"), ("weather", "0-4"), ("cluster", "8-9"), ("operator", "0-3")],
 )
 def test_known_schedules_violate_nothing(kind: str, seeds: str) -> None:
     known = search("--kind", kind, "--seeds", seeds, "--jobs", "2")

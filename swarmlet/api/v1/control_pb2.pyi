@@ -26,6 +26,7 @@ from swarmlet.api.v1 import dispatcher_pb2 as _dispatcher_pb2
 from swarmlet.api.v1 import history_pb2 as _history_pb2
 from swarmlet.api.v1 import objects_pb2 as _objects_pb2
 from swarmlet.api.v1 import operations_pb2 as _operations_pb2
+from swarmlet.api.v1 import raft_pb2 as _raft_pb2
 from swarmlet.api.v1 import specs_pb2 as _specs_pb2
 from swarmlet.api.v1 import store_pb2 as _store_pb2
 import builtins as _builtins
@@ -4031,6 +4032,7 @@ class SwarmInfoResponse(_message.Message):
     NOTIFIES_FIELD_NUMBER: _builtins.int
     SCHEDULES_PAUSED_FIELD_NUMBER: _builtins.int
     DATA_PATH_FIELD_NUMBER: _builtins.int
+    RAFT_CONDITIONS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_addr: _builtins.str
     local_node_state: Global___LocalNodeState.ValueType
@@ -4067,6 +4069,10 @@ class SwarmInfoResponse(_message.Message):
 
     @_builtins.property
     def data_path(self) -> _objects_pb2.DataPath: ...
+    @_builtins.property
+    def raft_conditions(self) -> _raft_pb2.RaftConditions:
+        """On managers."""
+
     def __init__(
         self,
         *,
@@ -4090,10 +4096,11 @@ class SwarmInfoResponse(_message.Message):
         notifies: _builtins.bool = ...,
         schedules_paused: _builtins.bool = ...,
         data_path: _objects_pb2.DataPath | None = ...,
+        raft_conditions: _raft_pb2.RaftConditions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "raft_conditions", b"raft_conditions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "notifies", b"notifies", "runtime", b"runtime", "schedules_paused", b"schedules_paused", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "notifies", b"notifies", "raft_conditions", b"raft_conditions", "runtime", b"runtime", "schedules_paused", b"schedules_paused", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4120,6 +4127,7 @@ class SwarmInitRequest(_message.Message):
     LISTEN_ADDR_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
     DATA_PATH_ADDR_FIELD_NUMBER: _builtins.int
+    ELECTION_TICK_FIELD_NUMBER: _builtins.int
     advertise_addr: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     force_new_cluster: _builtins.bool
@@ -4141,6 +4149,8 @@ class SwarmInitRequest(_message.Message):
     """IP or interface, with or without a port; empty: the daemon's."""
     data_path_addr: _builtins.str
     """IPv4 address or interface for the packets of containers; empty: the daemon's, or the advertised address."""
+    election_tick: _builtins.int
+    """As in RaftConfig; 0: the default."""
     @_builtins.property
     def default_addr_pool(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Where networks get their subnets from; none: the default."""
@@ -4167,10 +4177,11 @@ class SwarmInitRequest(_message.Message):
         listen_addr: _builtins.str = ...,
         acme: _specs_pb2.ACMEConfig | None = ...,
         data_path_addr: _builtins.str = ...,
+        election_tick: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "auto_lock", b"auto_lock", "availability", b"availability", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_addr", b"data_path_addr", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock", "_availability", b"_availability", "_task_history_limit", b"_task_history_limit", "acme", b"acme", "advertise_addr", b"advertise_addr", "auto_lock", b"auto_lock", "availability", b"availability", "ca_cert_pem", b"ca_cert_pem", "ca_key_pem", b"ca_key_pem", "cert_expiry_ns", b"cert_expiry_ns", "data_path_addr", b"data_path_addr", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "dispatcher_heartbeat_ns", b"dispatcher_heartbeat_ns", "election_tick", b"election_tick", "force_new_cluster", b"force_new_cluster", "listen_addr", b"listen_addr", "max_snapshots", b"max_snapshots", "snapshot_interval", b"snapshot_interval", "subnet_size", b"subnet_size", "task_history_limit", b"task_history_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auto_lock: _TypeAlias = _typing.Literal["auto_lock"]  # noqa: Y015
     _WhichOneofArgType__auto_lock: _TypeAlias = _typing.Literal["_auto_lock", b"_auto_lock"]  # noqa: Y015

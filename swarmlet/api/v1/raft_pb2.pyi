@@ -226,6 +226,8 @@ Global___AppendEntries: _TypeAlias = AppendEntries  # noqa: Y015
 
 @_typing.final
 class AppendReply(_message.Message):
+    """With neither `reset` nor `success`, it only confirms the round: the sender waits for its disk."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
@@ -353,6 +355,32 @@ class Removed(_message.Message):
 Global___Removed: _TypeAlias = Removed  # noqa: Y015
 
 @_typing.final
+class SyncNotice(_message.Message):
+    """The sender waits for its disk."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Tells the sender's syncs apart."""
+    seconds: _builtins.float
+    """How long this one has taken so far."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SyncNotice: _TypeAlias = SyncNotice  # noqa: Y015
+
+@_typing.final
 class RaftMessage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -367,6 +395,8 @@ class RaftMessage(_message.Message):
     REMOVED_FIELD_NUMBER: _builtins.int
     SENDER_ADDRESS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    IS_TRANSFERRING_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     sender_address: _builtins.str
     """Where answers reach the sender, with what asks for one: the receiver's log may
@@ -376,6 +406,8 @@ class RaftMessage(_message.Message):
     """How often the sender's group was made anew from one manager, as far as its log
     goes: what is left of a group before that has no say in the one after it.
     """
+    is_transferring: _builtins.bool
+    """From a leader through which images or volumes are passing: its heartbeats may queue behind them."""
     @_builtins.property
     def request_vote(self) -> Global___RequestVote: ...
     @_builtins.property
@@ -392,6 +424,8 @@ class RaftMessage(_message.Message):
     def timeout_now(self) -> Global___TimeoutNow: ...
     @_builtins.property
     def removed(self) -> Global___Removed: ...
+    @_builtins.property
+    def sync(self) -> Global___SyncNotice: ...
     def __init__(
         self,
         *,
@@ -406,16 +440,87 @@ class RaftMessage(_message.Message):
         removed: Global___Removed | None = ...,
         sender_address: _builtins.str = ...,
         generation: _builtins.int = ...,
+        sync: Global___SyncNotice | None = ...,
+        is_transferring: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "message", b"message", "removed", b"removed", "request_vote", b"request_vote", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "timeout_now", b"timeout_now", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "message", b"message", "removed", b"removed", "request_vote", b"request_vote", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "sync", b"sync", "timeout_now", b"timeout_now", "vote_reply", b"vote_reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "generation", b"generation", "message", b"message", "removed", b"removed", "request_vote", b"request_vote", "sender_address", b"sender_address", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "term", b"term", "timeout_now", b"timeout_now", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "generation", b"generation", "is_transferring", b"is_transferring", "message", b"message", "removed", b"removed", "request_vote", b"request_vote", "sender_address", b"sender_address", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "sync", b"sync", "term", b"term", "timeout_now", b"timeout_now", "vote_reply", b"vote_reply"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["request_vote", "vote_reply", "append_entries", "append_reply", "snapshot_chunk", "snapshot_reply", "timeout_now", "removed"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___RaftMessage: _TypeAlias = RaftMessage  # noqa: Y015
+
+@_typing.final
+class SlowDisk(_message.Message):
+    """---- what a manager has seen of the group in the last ten minutes --------"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SLOW_SYNCS_FIELD_NUMBER: _builtins.int
+    LONGEST_SECONDS_FIELD_NUMBER: _builtins.int
+    SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    slow_syncs: _builtins.int
+    """Syncs of half a second or more."""
+    longest_seconds: _builtins.float
+    seconds_ago: _builtins.float
+    """Since the last of them."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        slow_syncs: _builtins.int = ...,
+        longest_seconds: _builtins.float = ...,
+        seconds_ago: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["longest_seconds", b"longest_seconds", "node_id", b"node_id", "seconds_ago", b"seconds_ago", "slow_syncs", b"slow_syncs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlowDisk: _TypeAlias = SlowDisk  # noqa: Y015
+
+@_typing.final
+class RaftConditions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOW_DISKS_FIELD_NUMBER: _builtins.int
+    SILENT_LEADER_IDS_FIELD_NUMBER: _builtins.int
+    STALL_SECONDS_FIELD_NUMBER: _builtins.int
+    CONFIGURED_TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    stall_seconds: _builtins.float
+    """How long messages between managers were held up repeatedly in the last minute."""
+    configured_timeout_seconds: _builtins.float
+    """The longest election timeout, as the swarm's spec sets it and as it is at present."""
+    timeout_seconds: _builtins.float
+    @_builtins.property
+    def slow_disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlowDisk]: ...
+    @_builtins.property
+    def silent_leader_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The leader before each election that its silence caused. Handovers and killed daemons do not count."""
+
+    def __init__(
+        self,
+        *,
+        slow_disks: _abc.Iterable[Global___SlowDisk] | None = ...,
+        silent_leader_ids: _abc.Iterable[_builtins.str] | None = ...,
+        stall_seconds: _builtins.float = ...,
+        configured_timeout_seconds: _builtins.float = ...,
+        timeout_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_timeout_seconds", b"configured_timeout_seconds", "silent_leader_ids", b"silent_leader_ids", "slow_disks", b"slow_disks", "stall_seconds", b"stall_seconds", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaftConditions: _TypeAlias = RaftConditions  # noqa: Y015
 
 @_typing.final
 class SnapshotHeader(_message.Message):

@@ -15,6 +15,7 @@ from swarmlet.api.features import (
     require_feature,
 )
 from swarmlet.api.field_marks import require_features
+from swarmlet.api.wire import ELECTION_TICKS_MAX
 from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
@@ -24,7 +25,7 @@ from swarmlet.control.validation.backups import check_config
 from swarmlet.control.validation.privileges import validate_allowed
 from swarmlet.control.validation.route_options import check_proxies
 from swarmlet.control.validation.routes import validate_router_config
-from swarmlet.raft.state import ELECTION_TICKS_MAX, ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
+from swarmlet.raft.state import ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.rules.disks import validate_cleanup
 from swarmlet.rules.routes.router import DEFAULT_IMAGE, why_no_routes

@@ -55,6 +55,9 @@ class FakeConsensus:
     leaderless_seconds = 0.0
     missing_entries = 0
 
+    def conditions(self) -> pb.RaftConditions:
+        return pb.RaftConditions()
+
     def unreachable(self) -> Mapping[str, float]:
         return self.lost
 

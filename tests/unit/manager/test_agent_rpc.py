@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -173,6 +173,30 @@ async def test_a_node_that_is_down_leaves_or_keeps_silent_is_an_error(
         with pytest.raises(Unavailable, match="it was disconnected"):
             await asking
         assert not calls._calls
+
+
+async def test_only_calls_with_images_and_volumes_count_as_bulk_transfers() -> None:
+    store = make_store(a_node("down", state=pb.NODE_STATE_DOWN, id="down"))
+    events = []
+
+    @contextmanager
+    def bulk_transfer() -> Iterator[None]:
+        events.append("begun")
+        yield
+        events.append("ended")
+
+    async with leading(store) as dispatcher:
+        calls = AgentRpc(dispatcher.sessions, rng=random.Random(1), bulk_transfer=bulk_transfer)
+        for request in (
+            pb.AgentCall(image=pb.ImageCall(receive=True)),
+            pb.AgentCall(volume=pb.VolumeCall(export=True)),
+            pb.AgentCall(volume=pb.VolumeCall(inspect=True)),
+            pb.AgentCall(stats=pb.StatsCall()),
+        ):
+            with pytest.raises(Unavailable):
+                await anext(calls.call("down", request))
+
+    assert events == ["begun", "ended"] * 2
 
 
 async def test_only_the_node_that_was_asked_may_answer() -> None:

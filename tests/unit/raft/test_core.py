@@ -161,6 +161,7 @@ def test_a_removed_manager_is_told_of_it_also_in_a_term_that_it_began_alone(grou
     group.talk("ab")
     # What is left of a campaign for which too few voted.
     group.core("c")._enter_term(group.core("a").term + 1, "c")
+    group.players["c"].round()
 
     group.pass_time(2)
     group.players["c"].round()

@@ -70,6 +70,7 @@ async def test_a_manager_of_several_does_not_lead_while_its_disk_hangs(tmp_path:
     async with running(node):
         # The other one answers, until the disk hangs.
         node.core._configurations[-1][1]["b"] = "b:1"
+        node.core._adopt_configuration()
         node.core.heard_at["b"] = node.core.now() + 1.0
         seen = await node.leadership(0)
         with hanging_disk():
@@ -79,8 +80,8 @@ async def test_a_manager_of_several_does_not_lead_while_its_disk_hangs(tmp_path:
             assert node.leader is None
             with pytest.raises(NotLeader):
                 await node.barrier()
-            assert not write.done()
-        write.cancel()
+            with pytest.raises(UnknownOutcome):
+                await write
 
 
 async def test_a_manager_alone_waits_for_its_disk(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ class Events:
     def on_connected(self, peer: str) -> None:
         self.seen.append(("connected", peer))
 
-    def on_disconnected(self, peer: str) -> None:
+    def on_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         self.seen.append(("disconnected", peer))
 
     def count(self, kind: str) -> int:
