@@ -45,6 +45,8 @@ BUSY_SECONDS = 10.0
 """The same for a manager that has acknowledged the hello, but has to answer other nodes first."""
 SILENT_PERIODS = 2.5
 """Heartbeat periods without a word after which a manager counts as hung."""
+TRANSFER_SILENT_SECONDS = 5.0
+"""The least such time during a transfer, behind whose data the manager's words may queue."""
 DESCRIBE_SECONDS = 30.0
 RUNTIME_RETRY_SECONDS = 1.0
 TAKE_UP_AGAIN_SECONDS = 1.0
@@ -324,7 +326,9 @@ class Agent:
         parts = pb.Assignments()
         try:
             while True:
-                message = await _next_message(messages, SILENT_PERIODS * self._period_seconds)
+                least_seconds = TRANSFER_SILENT_SECONDS if calls.transfers else 0.0
+                silent_seconds = max(SILENT_PERIODS * self._period_seconds, least_seconds)
+                message = await _next_message(messages, silent_seconds)
                 match message.WhichOneof("message"):
                     case "assignments_part":
                         parts.MergeFrom(message.assignments_part)

@@ -65,6 +65,8 @@ class RequestHandler:
         self._earlier = earlier
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._closing = TaskSet()
+        self.transfers = 0
+        """How many calls for images and volumes are under way."""
 
     def begin(self, call: pb.AgentCall) -> None:
         """Begins a call, or ends it if the message says close."""
@@ -89,12 +91,14 @@ class RequestHandler:
                 await work.inputs.put(message)
 
         responses = self._responses(work)
+        self.transfers += work.is_transfer
         try:
             await self._link.answer(responses, take)
         except SwarmletError as error:
             # The caller has gone, or the session has ended.
             log.debug("a manager's call ended", call=work.call.WhichOneof("call"), reason=str(error))
         finally:
+            self.transfers -= work.is_transfer
             if work.one_off is not None:
                 work.one_off.desire(pb.TASK_STATE_SHUTDOWN)
             # To the end: this task may be cancelled twice, by the broken stream and by the manager.

@@ -9,9 +9,10 @@ from __future__ import annotations
 import queue
 import subprocess
 import tempfile
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from swarmlet.api import pb
@@ -26,6 +27,8 @@ from swarmlet.transport.ttrpc.blocking import StatusCode
 from swarmlet.util.quantities import format_size
 
 _REPOSITORY_LENGTH_MAX = 128
+_ATTEMPTS_MAX = 5
+"""How often a push that a leader has begun is tried."""
 
 
 def push_local(client: Client, image: str, display: Display) -> pb.PushedImageSpec:
@@ -129,8 +132,31 @@ class _Upload:
     sent_bytes: int = 0
     may_lack_layers: bool = False
     """Layers were left out, and no node has confirmed the image yet."""
+    _attempts: int = 0
+    _wanted: queue.SimpleQueue[int] | None = None
+    """Tells the present attempt's thread how many layers to leave out."""
+    _reading: threading.Lock = field(default_factory=threading.Lock)
+    """All attempts read the same file, and the thread of an earlier one may still be running."""
 
     def run(self, *, sends_all_layers: bool) -> None:
+        """Pushes the variant, again if the leader changes or a node loses its session.
+
+        Repeating it is safe, also after an unknown outcome: nodes that have the image ask for nothing.
+        """
+        for _ in range(_ATTEMPTS_MAX - 1):
+            try:
+                return self._stream(sends_all_layers)
+            except DaemonError as error:
+                if error.code is not StatusCode.DEADLINE_EXCEEDED or not self._may_repeat():
+                    raise
+        return self._stream(sends_all_layers)
+
+    def _may_repeat(self) -> bool:
+        if self._attempts:
+            self.display.show(self.line, "interrupted; trying again")
+        return self._attempts < _ATTEMPTS_MAX
+
+    def _stream(self, sends_all_layers: bool) -> None:
         layers = self.variant.layers
         first = pb.PushImageRequest(
             spec=self.spec,
@@ -140,16 +166,21 @@ class _Upload:
             sends_all_layers=sends_all_layers,
         )
         wanted: queue.SimpleQueue[int] = queue.SimpleQueue()
+        has_begun = False
 
         def attempt() -> Iterator[pb.PushImageRequest]:
-            nonlocal wanted
-            wanted = queue.SimpleQueue()
+            nonlocal wanted, has_begun
+            self._wanted = wanted = queue.SimpleQueue()
+            has_begun = False
             return self._requests(first, wanted)
 
-        # Repeating it after a lost manager is safe: nodes that have the image ask for nothing.
-        self._responses = self.client.stream(self.client.control.PushImage, attempt)
+        self._responses = self.client.stream(
+            self.client.control.PushImage, attempt, may_repeat=self._may_repeat
+        )
         self._failure = "the connection was lost"
         for response in self._responses:
+            self._attempts += not has_begun
+            has_begun = True
             self.may_lack_layers = response.layers_present > 0
             if response.HasField("layers_present"):
                 wanted.put(response.layers_present)
@@ -169,8 +200,16 @@ class _Upload:
         present = wanted.get()
         total_bytes = sum(layer.size_bytes for layer in layers_to_send(self.variant, present))
         done_bytes = 0.0
+        archive = write_archive(self.spec.name, self.variant, present)
         try:
-            for data, layer_bytes in write_archive(self.spec.name, self.variant, present):
+            while True:
+                with self._reading:
+                    if wanted is not self._wanted:
+                        return
+                    part = next(archive, None)
+                if part is None:
+                    break
+                data, layer_bytes = part
                 done_bytes += layer_bytes
                 self.sent_bytes += len(data)
                 text = f"sending {format_size(int(done_bytes), 3)} of {format_size(total_bytes, 3)}"

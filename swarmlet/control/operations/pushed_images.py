@@ -16,7 +16,7 @@ from functools import partial
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
 from swarmlet.api.features import PUSHED_IMAGES_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.api.pushed_images import (
@@ -31,7 +31,7 @@ from swarmlet.api.pushed_images import (
     stores_images,
 )
 from swarmlet.api.taskstate import is_desired
-from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, InputPipe
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, InputPipe, TransientError
 from swarmlet.control.base import cooperatively
 from swarmlet.control.operations.volume_calls import CHUNK_BYTES_MAX
 from swarmlet.store.store import Store, Transaction
@@ -109,7 +109,10 @@ class ImageTransfers:
     async def push(
         self, requests: AsyncIterator[pb.PushImageRequest]
     ) -> AsyncGenerator[pb.PushImageResponse, None]:
-        """Ends once the image is on as many nodes as `COPIES` asks for, or on all of its platform."""
+        """Ends once the image is on as many nodes as `COPIES` asks for, or on all of its platform.
+
+        Raises Unavailable if a node lost its session: the client then repeats the push.
+        """
         view, first = self._store.view, await anext(requests, pb.PushImageRequest())
         _validate(view, first)
         name = first.spec.name
@@ -136,6 +139,8 @@ class ImageTransfers:
                     except SwarmletError as error:
                         errors[target] = error
             yield pb.PushImageResponse(stored_on=sorted(map(view.hostname, holders)))
+        except TransientError as error:
+            raise Unavailable(error.message) from error
         finally:
             self.pushing -= Counter([name])
 
@@ -193,7 +198,7 @@ class ImageTransfers:
         found = zip(node_ids, await asyncio.gather(*map(inspect, node_ids)), strict=True)
         if usable := {node_id: facts for node_id, facts in found if facts is not None}:
             return usable
-        raise FailedPrecondition(_joined(errors))
+        raise _failure(errors)
 
     async def _inspect(self, node_id: str, name: str, layers: pb.ImageLayers) -> pb.ImageFacts:
         answers = [each async for each in self._call(node_id, pb.ImageCall(name=name, inspect=layers))]
@@ -249,7 +254,7 @@ class ImageTransfers:
             await cancel(*receivers)
         if loaded := set(targets) - errors.keys():
             return loaded
-        raise FailedPrecondition(_joined(errors))
+        raise _failure(errors)
 
     async def _refuse_copy(self, name: str, source: str, target: str, mismatch: str) -> None:
         """Records that the target has refused the source's copy, and raises that."""
@@ -285,9 +290,10 @@ class ImageTransfers:
                     is_done = response.image.is_done
                     yield response.image
             if not is_done:
-                raise FailedPrecondition("it did not finish")
+                raise Unavailable("it did not finish")
         except SwarmletError as error:
-            raise FailedPrecondition(f"node {self._store.view.hostname(node_id)}: {error}") from error
+            kind = TransientError if isinstance(error, Unavailable) else FailedPrecondition
+            raise kind(f"node {self._store.view.hostname(node_id)}: {error}") from error
 
     async def _until_reported(self, name: str, node_ids: Collection[str]) -> None:
         def is_reported() -> bool:
@@ -343,9 +349,7 @@ def _next_targets(
     missing = wanted - len(holders.intersection(node_ids))
     untried = [each for each in node_ids if each not in holders and each not in errors]
     if missing > len(untried):
-        raise FailedPrecondition(
-            f"it must be on {wanted} nodes, but is on {wanted - missing}: {_joined(errors)}"
-        )
+        raise _failure(errors, f"it must be on {wanted} nodes, but is on {wanted - missing}: ")
     return untried[: max(0, missing)]
 
 
@@ -355,5 +359,8 @@ async def _uploaded(requests: AsyncIterator[pb.PushImageRequest]) -> AsyncGenera
             yield request.data[start : start + CHUNK_BYTES_MAX]
 
 
-def _joined(errors: dict[str, SwarmletError]) -> str:
-    return "; ".join(sorted(map(str, errors.values()))[:_ERRORS_SHOWN]) or "its nodes went down"
+def _failure(errors: dict[str, SwarmletError], prefix: str = "") -> FailedPrecondition:
+    """Returns one error for those of several nodes. It is transient if one of them may succeed next time."""
+    text = "; ".join(sorted(map(str, errors.values()))[:_ERRORS_SHOWN]) or "its nodes went down"
+    is_transient = any(isinstance(error, TransientError) for error in errors.values())
+    return (TransientError if is_transient else FailedPrecondition)(prefix + text)

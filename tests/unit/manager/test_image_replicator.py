@@ -138,6 +138,18 @@ async def test_a_node_that_fails_during_the_upload_is_replaced_by_a_copy_between
     assert sorted(swarm.received) == [("b", b"upload"), ("c", b"upload"), ("d", b"from b")]
 
 
+async def test_a_push_whose_nodes_lost_their_sessions_can_be_repeated(swarm):
+    swarm.broken |= {(name, "receive") for name in "bcd"}
+    with pytest.raises(Unavailable, match="it was disconnected"):
+        await swarm.push(1)
+    swarm.broken.clear()
+
+    *_, last = await swarm.push(1)
+
+    assert len(last.stored_on) == 3
+    assert [data for _, data in swarm.received if data == b"upload"] == []
+
+
 async def test_a_push_fails_if_too_few_nodes_have_room(swarm):
     swarm.full |= {"a", "b"}
 
