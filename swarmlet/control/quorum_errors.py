@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable, UnknownOutcome
+from swarmlet.api.wire import ELECTION_TICKS_MAX, TICK_NS
 
 if TYPE_CHECKING:
     from swarmlet.raft.consensus import Consensus
@@ -19,6 +20,8 @@ CERTAIN_SECONDS = 10.0
 """After a majority has been unreachable for this long, calls no longer wait for it."""
 STALLED_SECONDS = 5.0
 """Managers that reach each other elect a leader much sooner, if they can."""
+SLOW_DISK_SECONDS = 30.0
+"""For how long a slow sync is named as a cause."""
 
 NO_LEADER = (
     "The swarm does not have a leader. It's possible that too few managers are online. "
@@ -30,6 +33,10 @@ OUTCOME_UNKNOWN = (
 
 
 _HERE = "on this manager"
+_WAITS = (
+    "and such a manager waits for one that has them. Bring the last leader back; if it is lost for good, "
+    'see "Loss of quorum" in the manual'
+)
 _NO_STATE = (
     f"The log {_HERE} is empty, and only a leader can fill it: bring the other managers back, or, if they "
     'are lost for good, run "swarmlet swarm leave --force" and "swarmlet system restore FILE"'
@@ -74,11 +81,12 @@ def no_leader(
     lost = consensus.unreachable()
     is_majority_lost = len(members) - len(lost) < _quorum(members)
     if is_uncertain and not is_majority_lost:
-        return UnknownOutcome(OUTCOME_UNKNOWN)
+        cause = _slow_disks(consensus, view)
+        return UnknownOutcome(f"{OUTCOME_UNKNOWN} Likely cause: {cause}" if cause else OUTCOME_UNKNOWN)
     text = f"{OUTCOME_UNKNOWN} {NO_LEADER}" if is_uncertain else NO_LEADER
     if not members:
         text = f"{text} {_NO_STATE}"
-    elif not is_majority_lost and (why := _why_none_is_elected(consensus)):
+    elif not is_majority_lost and (why := _why_none_is_elected(consensus, view)):
         text = f"{text} {_missing(members, lost, view)}; {why}" if lost else f"{text} All answer; {why}"
     elif lost:
         text = f"{text} {_missing(members, lost, view)}; {_remedy(members, lost)}"
@@ -103,18 +111,40 @@ def _missing(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: 
     return f"{len(lost)} of {len(members)} managers {verb} unreachable ({', '.join(listed)})"
 
 
-def _why_none_is_elected(consensus: Consensus) -> str:
-    """Returns why a reachable majority has elected no leader; empty while an election may be under way."""
+def _why_none_is_elected(consensus: Consensus, view: Tables) -> str:
+    """Returns why a reachable majority has elected no leader; empty while an election may be under way.
+
+    It never advises a new cluster: that would break up a group whose majority is there.
+    """
     if consensus.leaderless_seconds < STALLED_SECONDS:
         return ""
+    stalled = f"those that answer have elected nobody for {span(consensus.leaderless_seconds)}"
     if consensus.missing_entries:
-        cause = f"the log {_HERE} lacks {consensus.missing_entries} acknowledged entries"
-    else:
-        cause = "the logs of some may lack acknowledged entries"
+        return f"{stalled}: the log {_HERE} lacks {consensus.missing_entries} acknowledged entries, {_WAITS}"
+    if disks := _slow_disks(consensus, view):
+        return f"{stalled}: {disks}"
+    if stall_seconds := consensus.conditions().stall_seconds:
+        return (
+            f"{stalled}: messages between them are held up for {stall_seconds:.1f} s at a time. Check their "
+            "network and their load; they keep trying, with longer timeouts"
+        )
+    if consensus.unreachable():
+        return f"{stalled}: the logs of some may lack acknowledged entries, {_WAITS}"
+    return f"{stalled}. They keep trying, with longer timeouts; see the logs of their daemons"
+
+
+def _slow_disks(consensus: Consensus, view: Tables) -> str:
+    """Names the managers whose disks are slow at present; empty if there are none."""
+    listed = sorted(
+        f"{view.hostname(disk.node_id)} (up to {disk.longest_seconds:.1f} s)"
+        for disk in consensus.conditions().slow_disks
+        if disk.seconds_ago < SLOW_DISK_SECONDS
+    )
+    if not listed:
+        return ""
     return (
-        f"those that answer have elected nobody for {span(consensus.leaderless_seconds)}: {cause}, and "
-        "such a manager waits for one that has them. Bring the last leader back; if it is lost for good, run "
-        '"swarmlet swarm init --force-new-cluster" on the manager with the newest data'
+        f"syncs to disk are slow on {', '.join(listed)}. Elections and changes wait for them: try again, and "
+        "give the managers' state directories faster disks"
     )
 
 
@@ -132,6 +162,15 @@ def _remedy(members: Sequence[pb.RaftMember], lost: Mapping[str, float]) -> str:
         f'bring {back} back, or, if {gone} lost for good, run "swarmlet swarm init --force-new-cluster" '
         f"{_HERE}; --stale shows its last known state"
     )
+
+
+def election_timeout_advice(configured_seconds: float) -> str:
+    """Returns the end of a sentence that suggests a longer election timeout; empty if there is none."""
+    longest_seconds = ELECTION_TICKS_MAX * TICK_NS / 1e9
+    if configured_seconds >= longest_seconds:
+        return ""
+    seconds = min(max(2 * configured_seconds, 5.0), longest_seconds)
+    return f', or run "swarmlet swarm update --election-timeout {seconds:g}s"'
 
 
 def span(seconds: float) -> str:

@@ -21,6 +21,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.interface import CallOptions
+from swarmlet.monitoring.problems.consensus import conditions_row
 from swarmlet.monitoring.problems.detection import Problem
 from swarmlet.monitoring.rows import ROWS, Row
 from swarmlet.monitoring.shared_poller import SharedPoller
@@ -163,6 +164,7 @@ class Feed(SharedPoller):
             "self": info.node_id,
             "answers": self._node.hostname,
             "version": info.version,
+            **conditions_row(info.raft_conditions),
         }
 
     async def _write(self) -> None:

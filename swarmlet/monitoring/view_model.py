@@ -15,6 +15,7 @@ from swarmlet.api import pb
 from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
+from swarmlet.monitoring.problems.consensus import consensus_problems
 from swarmlet.monitoring.problems.detection import Health, Problem
 from swarmlet.monitoring.problems.images import image_problems
 from swarmlet.monitoring.problems.jobs import job_problem
@@ -181,6 +182,7 @@ class ViewModel:
         return problems.sorted_problems(
             [
                 *managers,
+                *consensus_problems(self.standing, names),
                 *down,
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *disks,

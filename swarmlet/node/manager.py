@@ -64,6 +64,7 @@ from swarmlet.node.backup.state import sealed_state
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.copies import check_original
 from swarmlet.node.leader_contact import record_outages
+from swarmlet.node.leaderless_log import log_leaderless
 from swarmlet.node.membership import MembershipReconciler, MembershipServicer
 from swarmlet.node.security.autolock import KeyReconciler
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
@@ -154,7 +155,7 @@ class Manager:
         self._agents = AgentStreams(self._relay, leader_address=self.raft.other_leader_address)
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=now, rng=rng)
         self._reports = ReportCollector(self.store, self.dispatcher.sessions, now=now, rng=rng)
-        self._calls = AgentRpc(self.dispatcher.sessions, rng=rng)
+        self._calls = AgentRpc(self.dispatcher.sessions, rng=rng, bulk_transfer=self.raft.bulk_transfer)
         self._control = Control(
             self.store,
             now=now,
@@ -214,6 +215,7 @@ class Manager:
             asyncio.create_task(self._follow_leadership(), name="leadership"),
             asyncio.create_task(self._follow_cluster(), name="cluster"),
             asyncio.create_task(outages, name="outages"),
+            asyncio.create_task(log_leaderless(self.raft, self.no_leader), name="leaderless"),
             asyncio.create_task(self._keys.run(), name="keys"),
             asyncio.create_task(self._relay.run(), name="relay"),
             asyncio.create_task(self._dismissed.wait(), name="dismissal"),

@@ -232,6 +232,7 @@ class SwarmNode:
             if notifications.error:
                 response.warnings.append(f"The last notification could not be posted: {notifications.error}")
             response.majority_lost_seconds = lost_seconds(self.manager.raft)
+            response.raft_conditions.CopyFrom(self.manager.raft.conditions())
             if leader is None:
                 response.warnings.extend(
                     filter(None, [self.manager.no_leader().message, self._certificate_error()])

@@ -93,7 +93,9 @@ async def apply_settings(request: pb.SwarmInitRequest, control: ControlInterface
         )
     )
     spec.dispatcher.MergeFrom(pb.DispatcherConfig(heartbeat_period_ns=request.dispatcher_heartbeat_ns))
-    spec.raft.MergeFrom(pb.RaftConfig(snapshot_interval=request.snapshot_interval))
+    spec.raft.MergeFrom(
+        pb.RaftConfig(snapshot_interval=request.snapshot_interval, election_tick=request.election_tick)
+    )
     if request.HasField("task_history_limit"):
         spec.orchestration.task_history_retention_limit = request.task_history_limit
     if request.HasField("auto_lock"):

@@ -71,8 +71,10 @@ class _Leader:
         self.hostname = socket.gethostname()
 
     def info(self) -> pb.SwarmInfoResponse:
-        node_id = self._control.consensus.node_id
-        return pb.SwarmInfoResponse(node_id=node_id, leader_id=node_id)
+        raft = self._control.consensus
+        return pb.SwarmInfoResponse(
+            node_id=raft.node_id, leader_id=raft.node_id, raft_conditions=raft.conditions()
+        )
 
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
         return self._control

@@ -356,8 +356,30 @@ async def test_managers_that_wait_for_lost_entries_do_not_promise_a_leader() -> 
         await ids(front, CallOptions(timeout_seconds=0.05))
 
     assert "lacks 7 acknowledged entries" in caught.value.message
-    assert "force-new-cluster" in caught.value.message
+    assert "force-new-cluster" not in caught.value.message
     assert "try again" not in caught.value.message
+
+
+@pytest.mark.parametrize(
+    ("conditions", "cause"),
+    [
+        (pb.RaftConditions(slow_disks=[pb.SlowDisk(node_id="two", longest_seconds=2)]), "two (up to 2.0 s)"),
+        (pb.RaftConditions(stall_seconds=1.5), "held up for 1.5 s"),
+        (pb.RaftConditions(), "They keep trying"),
+    ],
+)
+async def test_a_majority_without_a_leader_is_told_the_cause_and_not_to_force_anything(
+    conditions: pb.RaftConditions, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    front = a_front(leader=None)
+    front.consensus.leaderless_seconds = 20
+    monkeypatch.setattr(front.consensus, "conditions", lambda: conditions)
+
+    with pytest.raises(Unavailable) as caught:
+        await ids(front, CallOptions(timeout_seconds=0.05))
+
+    assert cause in caught.value.message
+    assert "force-new-cluster" not in caught.value.message
 
 
 # ---- over gRPC

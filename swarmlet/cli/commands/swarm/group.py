@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
-from swarmlet.api.wire import TOO_OLD
+from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX, TICK_NS, TOO_OLD
 from swarmlet.cli import pb
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags, acme_secret_flags
@@ -42,6 +42,14 @@ MEMBERSHIP_SECONDS = 60.0
 """The timeout for creating a swarm on a slow host, and for joining one: neither is retried."""
 TOKEN_VARIABLE = "SWARMLET_JOIN_TOKEN"
 
+
+def _parse_election_ticks(text: str) -> int:
+    ticks, rest = divmod(parse_positive_duration(text), TICK_NS)
+    if rest or not ELECTION_TICKS <= ticks <= ELECTION_TICKS_MAX:
+        raise ValueError("must be between 1s and 10s, in steps of 100ms")
+    return ticks
+
+
 _DURATION = Flag("duration", parse_positive_duration, DURATION)
 _INT = Flag("int", parse_int)
 _PERCENT = Flag("percent", parse_percent)
@@ -53,6 +61,11 @@ _availability_flag = click.option(
     "--availability",
     metavar="string",
     help='Availability of the node ("active", "pause", "drain") (default "active")',
+)
+_election_timeout_flag = click.option(
+    "--election-timeout",
+    type=Flag("duration", _parse_election_ticks),
+    help="Time within which managers replace a silent leader, 1s to 10s (default 1s)",
 )
 _listen_flag = click.option(
     "--listen-addr",
@@ -96,6 +109,7 @@ def swarm() -> None:
     help="Default address pool subnet mask length (default 24)",
 )
 @click.option("--dispatcher-heartbeat", type=_DURATION, help="Dispatcher heartbeat period (default 1s)")
+@_election_timeout_flag
 @click.option("--task-history-limit", type=_INT, help="Task history retention limit (default 5)")
 @click.option(
     "--snapshot-interval", type=_UINT, help="Number of log entries between Raft snapshots (default 10000)"
@@ -134,6 +148,7 @@ def init(
         force_new_cluster=force_new_cluster,
         cert_expiry_ns=given["cert_expiry"],
         dispatcher_heartbeat_ns=given["dispatcher_heartbeat"],
+        election_tick=given["election_timeout"],
         task_history_limit=given["task_history_limit"],
         snapshot_interval=given["snapshot_interval"],
         max_snapshots=given["max_snapshots"],
@@ -298,6 +313,7 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @BoolFlag.option("--autolock", default=None, help="Change manager autolocking setting (true|false)")
 @click.option("--cert-expiry", type=_DURATION, help="Validity period of node certificates")
 @click.option("--dispatcher-heartbeat", type=_DURATION, help="Dispatcher heartbeat period")
+@_election_timeout_flag
 @click.option(
     "--image-cleanup",
     type=click.Choice(["on", "off"]),
@@ -393,6 +409,7 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         set_backup_config(spec, given)
         logs = {"snapshot_interval": "snapshot_interval", "max_snapshots": "keep_old_snapshots"}
         set_given(spec.raft, given, logs)
+        set_given(spec.raft, given, {"election_timeout": "election_tick"})
         for name, value in acme.items():
             setattr(spec.acme, name, value)
 

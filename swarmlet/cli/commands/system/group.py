@@ -314,6 +314,7 @@ def info(options: GlobalOptions, template: str | None) -> None:
                 SessionTransport=response.session_transport,
                 Leader=response.leader_id,
                 FeatureLevel=response.feature_level,
+                ElectionTimeout=_election_timeout(response.raft_conditions),
                 Notifications=response.notifies,
                 SchedulesPaused=response.schedules_paused,
                 Cluster={"ID": response.cluster_id} if response.cluster_id else None,
@@ -327,6 +328,17 @@ def info(options: GlobalOptions, template: str | None) -> None:
     if state not in ("inactive", "locked"):
         _print_swarm(response)
     warn(response.warnings, "WARNING: ")
+
+
+def _election_timeout(conditions: pb.RaftConditions) -> str:
+    """Returns the setting, and the present value if that is longer; empty if the daemon names none."""
+    configured, present = (
+        round(conditions.configured_timeout_seconds, 1),
+        round(conditions.timeout_seconds, 1),
+    )
+    if present > configured:
+        return f"{configured:g}s (adapted to {present:g}s)"
+    return f"{configured:g}s" if configured else ""
 
 
 def _print_swarm(response: pb.SwarmInfoResponse) -> None:
@@ -346,6 +358,8 @@ def _print_swarm(response: pb.SwarmInfoResponse) -> None:
     if response.control_available:
         click.echo(f" ClusterID: {response.cluster_id}\n Managers: {len(response.managers)}")
         click.echo(f" Leader: {response.leader_id or 'none'}\n Feature Level: {response.feature_level}")
+        if timeout := _election_timeout(response.raft_conditions):
+            click.echo(f" Election Timeout: {timeout}")
         if response.notifies:
             click.echo(" Notifications: on")
     click.echo(f" Node Address: {response.node_addr}")

@@ -87,6 +87,14 @@ def test_leave_and_update(cluster: FakeDaemon) -> None:
     assert cluster.cluster.spec.dispatcher.heartbeat_period_ns == 2_000_000_000
 
 
+def test_the_election_timeout_is_stored_in_ticks_or_refused(cluster: FakeDaemon) -> None:
+    cluster.run("swarm", "update", "--election-timeout", "2.5s")
+    refused = [cluster.run("swarm", "update", "--election-timeout", t) for t in ("500ms", "11s", "1.25s")]
+
+    assert cluster.cluster.spec.raft.election_tick == 25
+    assert all("--election-timeout must be between 1s and 10s" in each.stderr for each in refused)
+
+
 def test_update_says_which_power_over_hosts_services_may_have(cluster: FakeDaemon) -> None:
     cluster.run("swarm", "update", "--allow", "privileged,devices")
     allowed = list(cluster.cluster.spec.allowed_privileges)

@@ -135,6 +135,7 @@ async def test_an_init_that_is_repeated_keeps_the_first_cluster() -> None:
     ("options", "text"),
     [
         ({"cert_expiry_ns": HOUR_NS - 1}, "minimum certificate expiry time is: 1h0m0s"),
+        ({"election_tick": 101}, r"ElectionTick must be between 0 \(the default\) and 100"),
         ({"dispatcher_heartbeat_ns": -1}, "heartbeat time period cannot be a negative duration"),
     ],
 )

@@ -1,0 +1,30 @@
+"""Logs why the swarm has no leader, in the words that commands get, for as long as it has none."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.control.quorum_errors import NO_LEADER, STALLED_SECONDS
+from swarmlet.raft.consensus import Consensus
+
+REPEAT_SECONDS: Final = 60.0
+
+log = structlog.get_logger(__name__)
+
+
+async def log_leaderless(raft: Consensus, no_leader: Callable[[], SwarmletError]) -> None:
+    """Runs until cancelled. An ordinary election is over before anything is logged."""
+    seen = 0
+    while True:
+        if raft.leader is not None or not raft.members:
+            seen = await raft.leadership(seen)
+        elif raft.leaderless_seconds < STALLED_SECONDS:
+            await asyncio.sleep(1.0)
+        else:
+            log.warning("the swarm has no leader", reason=no_leader().message.removeprefix(NO_LEADER).strip())
+            await asyncio.sleep(REPEAT_SECONDS)
