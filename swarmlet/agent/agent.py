@@ -292,6 +292,7 @@ class Agent:
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,
                 transport=session.transport,
+                has_reported_all=self._worker.has_had_session.is_set() and self._reporter.is_confirmed,
             )
             await session.send(pb.AgentMessage(hello=hello))
             messages = aiter(session)
@@ -316,7 +317,7 @@ class Agent:
                 work.result()
 
     async def _receive(self, session: LinkSession, messages: AsyncIterator[pb.ManagerMessage]) -> None:
-        publisher = LogPublisher(self._node_id, self._link, self._worker)
+        publisher = LogPublisher(self._node_id, self._link, self._worker, self._runtime)
         examinations = NetworkDiagnostics(
             self._link, self._network, self._worker, now=self._now, address=self._known_address
         )
