@@ -318,6 +318,9 @@ class Daemons:
         assert process.poll() is None, process.communicate()[1]
         return commands
 
+    def pid(self, name: str) -> int:
+        return self._by_name[name].pid
+
     def kill(self, name: str) -> None:
         """Ends the daemon as a crash would; its tasks run on."""
         self._by_name[name].kill()
