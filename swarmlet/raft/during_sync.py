@@ -1,7 +1,7 @@
 """What a manager does while its journal is being synced, so that a slow disk does not silence it.
 
 A thread owns the journal meanwhile. Nothing in here changes the log, the term, the vote or the commit index,
-and nothing that is sent says that anything is on disk. Messages that would have to wait for the next round.
+and nothing that is sent says that anything is on disk. What needs any of that waits for the next round.
 
 All that is sent is what earlier versions understand: heartbeats, and replies that neither confirm nor reject.
 """
@@ -24,6 +24,8 @@ log = structlog.get_logger(__name__)
 
 
 class DuringSync(LeaderRole):
+    _last_logged_sync = 0
+
     def receive_during_sync(self, sender: str, message: pb.RaftMessage) -> None:
         """Takes a message of this term as a sign of life. It is still to be received in the next round."""
         if message.term != self.term or self._is_stale_generation(sender, message.generation):
@@ -43,7 +45,8 @@ class DuringSync(LeaderRole):
         """Shows the others that this manager is alive. Its sync of this number has taken `seconds` so far."""
         now = self.now()
         self.conditions.record_sync(self.node_id, number, seconds, now)
-        if seconds >= SLOW_SYNC_SECONDS > seconds - self._settings.heartbeat_seconds:
+        if seconds >= SLOW_SYNC_SECONDS and number != self._last_logged_sync:
+            self._last_logged_sync = number
             log.warning("the disk is slow: changes to the swarm wait for it", may_repeat=True)
         # Every receiver ignores a reply of term 0, but notes that its sender can be reached.
         notice = pb.RaftMessage(append_reply=pb.AppendReply())

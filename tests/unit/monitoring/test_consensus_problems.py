@@ -2,6 +2,7 @@
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.consensus import conditions_row, consensus_problems
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 
 NAMES = {"a": "manager1", "b": "manager2"}
 
@@ -45,3 +46,12 @@ def test_no_timeout_is_advised_that_would_be_refused():
 
     assert "--election-timeout 10s" in longer.reason
     assert "--election-timeout" not in longest.reason
+
+
+def test_they_are_among_the_problems_of_the_swarm():
+    row = conditions_row(pb.RaftConditions(silent_leader_ids=["a"] * 3))
+    view_model = ViewModel({**NO_STANDING, "leader": "a", **row})
+
+    view_model.changes(0.0, is_complete=True)
+
+    assert [problem.id for problem in view_model.problems] == ["elections"]
