@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 5
+FEATURE_LEVEL = 6
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -32,6 +32,7 @@ node's description says which level its version knows.
    volumes; files of Compose projects; pushed images; options of routes, trusted proxies, wildcards, the DNS
    challenge and external account binding.
 5: project folders that keep what tasks write; backups of databases, and their rehearsals.
+6: claims for paths of a node.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -54,6 +55,7 @@ PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""
 PROJECT_FOLDERS_LEVEL = 5
 DATABASE_BACKUPS_LEVEL = 5
+PATH_CLAIMS_LEVEL = 6
 
 
 class VersionTooOld(FailedPrecondition):

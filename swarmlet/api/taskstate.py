@@ -60,6 +60,11 @@ def is_desired(task: pb.Task) -> bool:
     return is_to_run(task.desired_state) and not is_terminal(task.status.state)
 
 
+def has_run(task: pb.Task) -> bool:
+    """Whether the task runs, or once did. Only such a task can have written data."""
+    return task.HasField("running_since") or task.status.state == pb.TASK_STATE_RUNNING
+
+
 def is_running(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_RUNNING and is_to_run(task.desired_state)
 

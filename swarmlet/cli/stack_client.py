@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from swarmlet.api import pb
 from swarmlet.api.errors import from_code
+from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import DaemonError
 
@@ -35,6 +36,10 @@ def cluster_of(client: Client) -> Cluster:
         try:
             return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
         except DaemonError as error:
+            if operation == "preview_losses" and str(error).endswith(TOO_OLD):
+                from swarmlet.manager.losses.older_managers import losses_from_listings
+
+                return await losses_from_listings(call, **fields)
             # The codes of ttRPC have the names of gRPC's.
             raise from_code(cast(Any, error.code), str(error)) from None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
@@ -21,14 +21,18 @@ from swarmlet.ca.root import CERT_EXPIRY_MIN
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.leader_only import not_leader
 from swarmlet.raft.consensus import Consensus
+from swarmlet.rules.losses import describe_loss
 from swarmlet.store.certificates import hide_keys
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.tables import StoredObject, T
+from swarmlet.store.tables import StoredObject, T, Tables, unwrap
 
 if TYPE_CHECKING:
     from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 V = TypeVar("V")
+
+LossTrial = Callable[[Tables, pb.PreviewLossesRequest, datetime], Awaitable[Sequence[pb.Loss]]]
+"""The scheduler's answer to what a change would lose."""
 
 OBJECTS_AT_A_TIME = 500
 """Objects copied before other work gets a turn on the event loop."""
@@ -43,6 +47,7 @@ class ControlBase(ControlInterface):
     """UTC."""
     rng: random.Random
     """For ids and names."""
+    find_losses: LossTrial
     token_rng: random.Random = field(default_factory=random.SystemRandom)
     """For join tokens, which must not be predictable from public ids. Set in simulations only."""
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN
@@ -81,6 +86,27 @@ class ControlBase(ControlInterface):
                 raise refusal
         index = self.store.operation_index(operation_id)
         return self.store.applied_index if index is None else index
+
+    async def _loss_warnings(
+        self, change: Callable[[Transaction], None], *, is_rollback: bool = False
+    ) -> list[str]:
+        """Returns what `change` would lose, for a client that has not asked. Call it before `_commit`."""
+        view, request = self.store.view, pb.PreviewLossesRequest(is_rollback=is_rollback)
+        transaction = Transaction(view, lambda: new_id(self.rng))
+        try:
+            change(transaction)
+        except SwarmletError:
+            # The commit refuses it too.
+            return []
+        for each in transaction.changes:
+            match unwrap(each.object):
+                case pb.Service() as service:
+                    request.specs.append(service.spec)
+                case pb.Node() as node if each.kind == pb.CHANGE_KIND_DELETE:
+                    request.removed_node_ids.append(node.id)
+                case pb.Node() as node:
+                    request.nodes.append(node)
+        return [describe_loss(loss) for loss in await self.find_losses(view, request, self.now())]
 
     def _shown(self, value: T) -> T:
         """Returns a copy for clients, without secrets: see `_prepare`."""

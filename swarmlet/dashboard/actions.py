@@ -55,7 +55,7 @@ class ActionRequest:
     async def check_losses(self, **change: Any) -> None:
         """Raises _Unconfirmed if the page wants to show first what the change would lose."""
         if self.body.get("askFirst") is True:
-            losses = await read_losses(partial(send_request, self.control), **change)
+            losses = await read_losses(stacks.cluster_of(self.control), **change)
             if losses:
                 raise _Unconfirmed(*map(describe_loss, losses))
 
@@ -276,7 +276,7 @@ async def _deploy_stack(requested: ActionRequest) -> Warnings:
 
 async def _roll_back_stack(requested: ActionRequest) -> Warnings:
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
-    cluster = partial(send_request, requested.node.control())
+    cluster = stacks.cluster_of(requested.node.control())
     plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"), 1, force=False)
     losses = [*map(describe_loss, await losses_of_plan(cluster, plan))]
     if requested.body.get("askFirst") is True and (losses or plan.warnings[1:]):

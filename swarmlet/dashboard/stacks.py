@@ -11,6 +11,7 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.wire import TOO_OLD
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
@@ -20,6 +21,7 @@ from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard.dependencies import PageProgress
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
 from swarmlet.dashboard.worker import Worker
+from swarmlet.manager.losses.older_managers import losses_from_listings
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.losses import describe_loss
 from swarmlet.stack.deployment import Deployment
@@ -28,7 +30,7 @@ from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.preview import Change, preview_plan
 from swarmlet.stack.report import describe_tasks, describe_unplaced, headline, shown_settings, warnings_of
-from swarmlet.stack.state import State, read_state
+from swarmlet.stack.state import Cluster, State, read_state
 from swarmlet.util.diff import difference
 
 FILE_LENGTH_MAX: Final = 1_000_000
@@ -56,7 +58,7 @@ async def preview(request: web.Request) -> web.Response:
     require_operator(access)
     body, parts = await body_of(request, access), request.app[PARTS]
     plan, state, warnings = await _plan(body, parts.node, parts.worker)
-    found = await preview_plan(partial(send_request, parts.node.control()), plan, state)
+    found = await preview_plan(cluster_of(parts.node.control()), plan, state)
     lines = await parts.worker.run(difference, body.get("base", ""), body.get("file", ""))
     return web.json_response(
         {
@@ -74,7 +76,7 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     Raises SwarmletError: before any change, unless a dependency does not come up.
     """
     plan, _, warnings = await _plan(body, node, worker)
-    warnings += map(describe_loss, await losses_of_plan(partial(send_request, control), plan))
+    warnings += map(describe_loss, await losses_of_plan(cluster_of(control), plan))
     return await carry_out(plan, control, warnings)
 
 
@@ -139,3 +141,17 @@ def _change_row(change: Change) -> Row:
         "tasks": describe_tasks(change),
         "unplaced": list(describe_unplaced(change)),
     }
+
+
+def cluster_of(control: ControlInterface) -> Cluster:
+    """Returns a connection that also finds losses while the leader is too old for that."""
+
+    async def call(operation: str, /, **fields: Any) -> Any:
+        try:
+            return await send_request(control, operation, **fields)
+        except FailedPrecondition as error:
+            if operation != "preview_losses" or not error.message.endswith(TOO_OLD):
+                raise
+        return await losses_from_listings(call, **fields)
+
+    return call

@@ -2,7 +2,8 @@
 
 This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
 again under a new id, and removes claims that protect no data. It also claims the volumes without a name that
-the tasks of pinned services report, and the folders of projects to which tasks have written.
+the tasks of pinned services report, the folders of projects to which tasks have written, and the paths
+in which pinned services had data before they were pinned.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
 from swarmlet.manager.orchestrator.tasks import age_order, stop
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.volumes import VolumeKey, is_moving, local_mounts, volume_names
+from swarmlet.rules.storage import claimable_names, is_shared
+from swarmlet.rules.volumes import VolumeKey, is_moving, is_path, local_mounts
+from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.unnamed_volumes import keeps_unnamed, unadopted
@@ -30,7 +33,9 @@ from swarmlet.store.volumes import (
     is_serving,
     is_unwritten,
     may_follow,
+    missing_uses,
     placement_of,
+    record_uses,
     users_of,
     write_claim,
     written_copies,
@@ -48,9 +53,9 @@ class VolumeClaims:
             case pb.VolumeClaim():
                 return [value.spec.name]
             case pb.Task() if value.status.container_status.unnamed_volumes:
-                return [("slot", slot_key(value)), *volume_names(value)]
+                return [("slot", slot_key(value)), *claimable_names(value)]
             case pb.Task() if value.status.state >= pb.TASK_STATE_RUNNING:
-                return volume_names(value)
+                return claimable_names(value)
             case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
                 return [("service", value.id)]
             case pb.Node() if change.differs(lambda node: (node.status.state, node.description.volumes)):
@@ -71,11 +76,14 @@ class VolumeClaims:
             case str(name):
                 claims = view.volume_claims.find("name", name)
                 reconciled = filter(None, (_reconcile_claim(view, c) for c in claims))
-                return Plan([*reconciled, *_adoptions(view, name), *_gather_folder(view, name, now)])
+                if is_path(name):
+                    return Plan([*reconciled, *_path_adoptions(view, name), *_new_uses(view, name)])
+                folder = _gather_folder(view, name, now)
+                return Plan([*reconciled, *_adoptions(view, name), *folder, *_new_uses(view, name)])
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
                 slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
-                names = [name for task in tasks for name in volume_names(task)]
+                names = [name for task in tasks for name in claimable_names(task)]
                 return Plan(others=[*names, *(("slot", slot) for slot in slots)])
             case ("slot", slot):
                 tasks = view.tasks.find("slot", slot)
@@ -99,6 +107,35 @@ def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
     for key in sorted(pinned):
         if len(nodes[key]) == 1 and claim_of(view, key) is None and len(view.volume_claims) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
+
+
+def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
+    """Claims a path where a pinned slot last wrote to it, also on a node that is down.
+
+    Slots on other nodes need claims with other numbers. The new claim has them planned again.
+    """
+    for task in filter(is_desired, view.tasks.find("local_volume", path)):
+        placement = placement_of(view, task)
+        for key in claimable_keys(view, task) if placement.pin_volumes else ():
+            if key.name != path or claim_of(view, key) is not None:
+                continue
+            # A task that still runs takes a released path back, as it does a volume.
+            is_in_use = is_serving(view, task) and view.volume_claims.get(key.claim_id) is not None
+            node_id = task.node_id if is_in_use else locate_path(view, task, path, placement).node_id
+            if node_id and len(view.volume_claims) < CLAIMS_MAX:
+                yield _claim(key, view.volume_claims.get(key.claim_id), node_id)
+                return
+
+
+def _new_uses(view: Tables, name: str) -> Iterator[Edit]:
+    """Lists in the claims the tasks that have their node already. The scheduler lists all others."""
+    claims = {c.spec.node_id: c for c in view.volume_claims.find("name", name) if not c.spec.released}
+    for task in filter(is_desired, view.tasks.find("local_volume", name)) if claims else ():
+        claim = claims.get(task.node_id)
+        if claim is not None and missing_uses(view, claim, task):
+            key = VolumeKey(name, claim.spec.replica)
+            if key in claimable_keys(view, task):
+                yield edit(record_uses)(key, task)
 
 
 def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
@@ -137,6 +174,14 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     is_absent = not is_there and (node is None or node.description.volumes.is_complete)
     if is_moving(claim):
         return None
+    if is_path(spec.name) and node is not None and is_shared(node, spec.name):
+        # The node had not reported that mount yet, or the user has moved the data there. A user's claim
+        # says that a new path has the data, which matters until a task has used it.
+        return _remove(claim) if claim.uses or not claim.HasField("chosen_at") else None
+    if is_path(spec.name) and spec.released:
+        # It keeps the slots' earlier tasks from leading the next ones to that node.
+        earlier = view.tasks.find("local_volume", spec.name)
+        return None if any(task.node_id == spec.node_id for task in earlier) else _remove(claim)
     if spec.released:
         # It keeps the next task from waiting for that copy, and from taking another one unasked.
         return _remove(claim) if is_absent and not view.nodes.count("volume", spec.name) else None

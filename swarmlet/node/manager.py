@@ -53,6 +53,7 @@ from swarmlet.manager.grpc import DispatcherService
 from swarmlet.manager.image_follower import CheckTag, ImageFollower
 from swarmlet.manager.image_replicator import ImageReplicator
 from swarmlet.manager.logbroker import LogBroker
+from swarmlet.manager.losses import find_losses
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
@@ -164,6 +165,7 @@ class Manager:
             report_source=self._reports,
             agents=self._calls,
             try_placement=try_placement,
+            find_losses=find_losses,
             cert_expiry_min=config.cert_expiry_min,
         )
         self._to_leader: tuple[tuple[str, str, Identity], grpc.aio.Channel] | None = None

@@ -1,14 +1,17 @@
-"""Where a task may keep data on its node's disk. The one rule for that; `store.losses` builds on it. Pure."""
+"""Where a task may keep data on its node's disk. The one rule for that. Pure."""
 
 from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
 from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.volumes import local_mounts
+from swarmlet.rules.volumes import expanded, has_mounts, local_mounts, volume_names
 
 _OF_THE_SYSTEM = re.compile(
     r"/|/(dev|lib|proc|run|sys|tmp|var/log|var/run)(/.*)?|/var/lib/docker(/containers|/volumes)?|.*\.sock"
@@ -56,9 +59,46 @@ def storages(spec: pb.TaskSpec) -> list[Storage]:
 
     Whether a project's folder has data is known only to the swarm: `store.volumes.data_storages` adds those.
     """
+    mounts = (*local_mounts(spec), *_path_mounts(spec))
+    return [Storage.of(mount) for mount in mounts if not (mount.read_only or is_folder(mount))]
+
+
+def name_for(task: pb.Task, storage: Storage) -> str:
+    """The name of the volume, or the path, with the task's templates expanded."""
+    # The node rejects a task whose template fails.
+    with suppress(InvalidArgument):
+        return expanded(storage.source, task)
+    return storage.source
+
+
+def path_names(task: pb.Task) -> list[str]:
+    """The paths of the node that the task mounts and that may have data, also those that it only reads."""
+    return list(dict.fromkeys(name_for(task, Storage.of(mount)) for mount in _path_mounts(task.spec)))
+
+
+def written_paths(task: pb.Task) -> list[str]:
+    return [name_for(task, Storage.of(mount)) for mount in _path_mounts(task.spec) if not mount.read_only]
+
+
+def claimable_names(task: pb.Task) -> list[str]:
+    """The task's local volumes and paths."""
+    return [*volume_names(task), *path_names(task)] if has_mounts(task) else []
+
+
+def is_shared(node: pb.Node, path: str) -> bool:
+    """Whether the node reports that it has the path on a file system that other nodes can mount too."""
+
+    def depth(points: Iterable[str]) -> int:
+        around = (point for point in points if f"{path}/".startswith(f"{point.rstrip('/')}/"))
+        return max(map(len, around), default=0)
+
+    inventory = node.description.volumes
+    return depth(inventory.shared_mounts) > depth(inventory.local_mounts)
+
+
+def _path_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
     mounts = spec.container_spec.mounts
-    paths = (m for m in mounts if m.type == pb.MOUNT_TYPE_BIND and m.source and is_data_path(m.source))
-    return [Storage.of(m) for m in (*local_mounts(spec), *paths) if not (m.read_only or is_folder(m))]
+    return [m for m in mounts if m.type == pb.MOUNT_TYPE_BIND and m.source and is_data_path(m.source)]
 
 
 def unnamed_storages(task: pb.Task, node: pb.Node | None = None) -> list[Storage]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
@@ -29,7 +30,7 @@ _OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
 
 
 class VolumeKey(NamedTuple):
-    """What is claimed: a volume, or one replica's own volume of that name."""
+    """What is claimed: a volume, one replica's own volume of that name, or one node's path."""
 
     name: str
     replica: int = SHARED
@@ -37,6 +38,16 @@ class VolumeKey(NamedTuple):
     @property
     def claim_id(self) -> str:
         return id_from("volume-claim", self.name, str(self.replica))
+
+
+def is_path(name: str) -> bool:
+    """Whether the name in a claim is a path of the node. No volume's name has a slash."""
+    return name.startswith("/")
+
+
+def describe_claimed(name: str) -> str:
+    """Returns a text like "volume data" or "path /srv/db"."""
+    return f"{'path' if is_path(name) else 'volume'} {name}"
 
 
 def expected_node_id(hostname: str) -> str:
@@ -93,7 +104,8 @@ def written_volumes(spec: pb.TaskSpec) -> list[str]:
 
 def volume_argument(claim: pb.VolumeClaimSpec | VolumeKey) -> str:
     """Returns how the commands of `volume` name a claimed volume, for example "--replica 2 data"."""
-    return claim.name if claim.replica == SHARED else f"--replica {claim.replica} {claim.name}"
+    name = shlex.quote(claim.name)
+    return name if claim.replica == SHARED else f"--replica {claim.replica} {name}"
 
 
 def describe_volumes(names: Collection[str]) -> str:
@@ -114,7 +126,7 @@ def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
         replica = task.slot if is_apart and ".Task.Slot" not in mount.source else SHARED
         # The node rejects a task whose template fails.
         with suppress(InvalidArgument):
-            keys[VolumeKey(_expanded(mount.source, task), replica)] = None
+            keys[VolumeKey(expanded(mount.source, task), replica)] = None
     return [*keys, *(VolumeKey(volume.name) for volume in task.unnamed_volumes)]
 
 
@@ -139,12 +151,16 @@ def volume_names(task: pb.Task) -> list[str]:
 def written_names(task: pb.Task) -> list[str]:
     """The local volumes that the task may write to."""
     with suppress(InvalidArgument):
-        return [_expanded(name, task) for name in written_volumes(task.spec)]
+        return [expanded(name, task) for name in written_volumes(task.spec)]
     return []
 
 
-def _expanded(source: str, task: pb.Task) -> str:
-    if "{{" not in source:
+def expanded(source: str, task: pb.Task) -> str:
+    """The source of a mount as all tasks of the slot have it. Raises InvalidArgument.
+
+    A template that differs between them stays as it is.
+    """
+    if "{{" not in source or _OF_ONE_TASK.search(source):
         return source
     from swarmlet.api.tasktemplates import context_for, expand
 

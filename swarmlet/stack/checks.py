@@ -6,8 +6,9 @@ applies them again.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
+from functools import partial
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
@@ -17,6 +18,8 @@ from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
 from swarmlet.control.resources.revisions import with_present_backup
 from swarmlet.control.resources.services import check_level, updated_spec
+from swarmlet.control.validation.acme_settings import check_acme_secret_change
+from swarmlet.control.validation.backups import check_secret_change
 from swarmlet.control.validation.holds import inherit_holds
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
@@ -24,7 +27,9 @@ from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.routes import restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults
+from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.routes.spec import password_secrets
+from swarmlet.rules.secret_variables import variable_value
 from swarmlet.rules.writers import rollback_refusal
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
@@ -74,6 +79,30 @@ def refused_users(state: State, specs: Iterable[pb.ServiceSpec]) -> Iterator[str
             check_allowed(view, spec)
         except SwarmletError as error:
             yield f"service {spec.name} uses a secret or config of the stack and cannot be updated: {error}"
+
+
+def refused_secrets(stack: Stack, state: State, specs: Iterable[pb.ServiceSpec]) -> list[str]:
+    """Errors for the stack's secrets whose data does not suit the services, or the swarm's own settings."""
+    view = Tables()
+    view.clusters.put(state.cluster)
+    own = {secret.name: secret.data for secret in stack.secrets}
+    checks: list[Callable[[], object]] = []
+    for name in sorted(own.keys() - state.same_secrets):
+        checks.append(partial(check_secret_change, view, name, own[name]))
+        checks.append(partial(check_acme_secret_change, view, name, own[name]))
+    # The managers check new data against the present users too, even if their next spec differs.
+    for spec in (*specs, *(user.spec for user in state.users)):
+        for reference in spec.task_template.container_spec.secrets:
+            if reference.env and reference.secret_name in own:
+                checks.append(partial(variable_value, reference, own[reference.secret_name]))
+        checks += (partial(read_passwords, name, own[name]) for name in password_secrets(spec) if name in own)
+    problems = []
+    for each in checks:
+        try:
+            each()
+        except SwarmletError as error:
+            problems.append(str(error))
+    return list(dict.fromkeys(problems))
 
 
 def checked_update(

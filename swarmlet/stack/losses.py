@@ -6,9 +6,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.api.wire import TOO_OLD
 
 if TYPE_CHECKING:
     from swarmlet.stack.plan import Plan
@@ -17,25 +14,7 @@ if TYPE_CHECKING:
 
 async def read_losses(cluster: Cluster, **change: Any) -> Sequence[pb.Loss]:
     """Returns the losses of a change, given as the fields of a PreviewLossesRequest. Raises SwarmletError."""
-    try:
-        return list((await cluster("preview_losses", **change)).losses)
-    except FailedPrecondition as error:
-        if not error.message.endswith(TOO_OLD):
-            raise
-    # An upgrade begins with managers that cannot tell, so the same rules run here on a copy of their state.
-    from swarmlet.store.losses import losses
-    from swarmlet.store.tables import Tables
-
-    view = Tables()
-    view.clusters.put((await cluster("get_cluster")).cluster)
-    for kind in ("nodes", "services", "tasks"):
-        for each in getattr(await cluster(f"list_{kind}"), kind):
-            view.table_for(each).put(each)
-    if view.feature_level >= VOLUME_CLAIMS_LEVEL:
-        for volume in (await cluster("list_volumes")).volumes:
-            if volume.HasField("claim"):
-                view.volume_claims.put(volume.claim)
-    return losses(view, pb.PreviewLossesRequest(**change))
+    return list((await cluster("preview_losses", **change)).losses)
 
 
 async def losses_of_plan(cluster: Cluster, plan: Plan) -> Sequence[pb.Loss]:

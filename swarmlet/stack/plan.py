@@ -15,12 +15,12 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
-from swarmlet.control.validation.holds import keep_holds
+from swarmlet.control.validation.holds import keep_holds, pass_holds_on, saved_holds
 from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
 from swarmlet.rules.routes.spec import route_name
-from swarmlet.stack.checks import check, refused_users
+from swarmlet.stack.checks import check, refused_secrets, refused_users
 from swarmlet.stack.references import Ids, refer_by_id, versions_of
 from swarmlet.stack.route_moves import RouteMove, plan_moves
 from swarmlet.stack.state import State, payloads_of
@@ -131,6 +131,10 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
     ids = _lasting_ids(state, payloads)
     kept = {key: _kept_versions(state, spec.name) for key, spec in stack.services.items()}
     specs = {key: _completed(spec, state, {**ids, **kept[key]}) for key, spec in stack.services.items()}
+    for spec in specs.values() if stack.is_project else ():
+        current = state.services.get(spec.name)
+        if held := current.spec if current is not None else saved_holds(state.cluster, spec.name):
+            pass_holds_on(held, spec)
     removed = [state.services[name] for name in sorted(remove) if name in state.services]
     moves = plan_moves(state, specs, stack.needs, removed)
     keys, problems = check(stack, state, specs, removed, {route_name(move.route) for move in moves})
@@ -146,6 +150,7 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
     ]
     other_users = [*_other_users(stack, state, ids, services, removed)]
     problems += refused_users(state, [change.spec for change in other_users])
+    problems += refused_secrets(stack, state, [change.spec for change in (*services, *other_users)])
     if problems:
         raise FailedPrecondition("\n".join(problems))
     return Plan(

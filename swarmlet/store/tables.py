@@ -19,8 +19,8 @@ from swarmlet.api.taskstate import is_terminal
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.routes.spec import password_secrets, route_name
-from swarmlet.rules.storage import is_data_path
-from swarmlet.rules.volumes import has_mounts, is_moving, volume_names
+from swarmlet.rules.storage import claimable_names, is_data_path
+from swarmlet.rules.volumes import has_mounts, is_moving
 from swarmlet.store.history import History
 
 StoredObject = (
@@ -236,6 +236,7 @@ class Tables:
                 "awaits_lease": lambda n: {True for lease in n.leases if lease.is_waiting},
                 "guest_network": lambda n: {standalone.network_id for standalone in n.description.guests},
                 "volume": lambda n: n.description.volumes.names,
+                "shares": lambda n: [True] if n.description.volumes.shared_mounts else [],
                 "pushed_image": lambda n: n.description.pushed_images,
                 "share_network": lambda n: [s.network_id for s in n.shares],
             },
@@ -276,7 +277,7 @@ class Tables:
                 "node_network": lambda t: [(t.node_id, i) for i in _networks_of_task(t)] if t.node_id else [],
                 "address": _addresses_of_task,
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
-                "local_volume": volume_names,
+                "local_volume": claimable_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "moving": lambda t: [True] if t.moves_from and t.status.state < pb.TASK_STATE_RUNNING else [],
             },
@@ -311,6 +312,7 @@ class Tables:
                 "moving": lambda c: [True] if is_moving(c) else [],
                 "marks": lambda c: [True] if c.pending_marks or c.voided_marks else [],
                 "owner": lambda c: [(c.owner.service, c.owner.slot)] if c.HasField("owner") else [],
+                "use": lambda c: {(c.spec.name, use.service, use.slot) for use in c.uses},
             },
         )
         self.followed_tags = Table(pb.FollowedTag, unique_name=lambda t: t.spec.name)

@@ -5,19 +5,32 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_running
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names, is_folder
-from swarmlet.rules.storage import Storage, storages, unnamed_storages
-from swarmlet.rules.volumes import VolumeKey, has_mounts, reported_folder, reported_mark, volume_keys
+from swarmlet.rules.storage import Storage, name_for, path_names, storages, unnamed_storages
+from swarmlet.rules.volumes import (
+    VolumeKey,
+    has_mounts,
+    is_moving,
+    is_path,
+    reported_folder,
+    reported_mark,
+    volume_argument,
+    volume_keys,
+)
+from swarmlet.store.paths import path_key
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
 CLAIMS_MAX = 10_000
 PENDING_MARKS_MAX = 16
 """Of one claim."""
+USES_MAX = 256
+"""Of one claim. Further slots follow it as those of a new service do."""
 
 
 def is_pinned(view: Tables, placement: pb.Placement) -> bool:
@@ -44,16 +57,22 @@ def placement_of(view: Tables, task: pb.Task) -> pb.Placement:
 
 
 def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
-    """The volumes whose claims decide where the task runs. Tasks of global services never change nodes."""
+    """The volumes and paths whose claims decide where the task runs. Global tasks never change nodes."""
     if not task.slot or not has_mounts(task):
         return []
     if task.one_off and ignores_claims(task.spec.placement):
         # It loads a dump into volumes that are not the service's yet.
         return []
     placement = placement_of(view, task)
-    keys = [] if ignores_claims(placement) else volume_keys(task, placement)
+    if ignores_claims(placement):
+        return []
     folders = folder_names(task.spec.container_spec)
-    return [key for key in keys if key.name not in folders or not _has_own_copy(view, task, key)]
+    volumes = volume_keys(task, placement)
+    paths = (path_key(view, task, path, placement) for path in path_names(task))
+    return [
+        *(key for key in volumes if key.name not in folders or not _has_own_copy(view, task, key)),
+        *filter(None, paths),
+    ]
 
 
 def _has_own_copy(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
@@ -123,6 +142,24 @@ def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:
 
 def claimed_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
     return [key for key in claimable_keys(view, task) if claim_of(view, key) is not None]
+
+
+def awaited_claims(view: Tables, task: pb.Task, node_id: str) -> list[pb.VolumeClaim]:
+    """The task's claims that keep it from that node: they are for another one, and are not moving there."""
+    claims = filter(None, (claim_of(view, key) for key in claimable_keys(view, task)))
+    return [c for c in claims if (c.move.target_node_id if is_moving(c) else c.spec.node_id) != node_id]
+
+
+def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: str, target: str) -> str:
+    """Says how the data gets from that node to `target`, a hostname or a placeholder."""
+    node, argument = view.nodes.get(node_id), volume_argument(claim)
+    is_up = node is not None and node.status.state != pb.NODE_STATE_DOWN
+    if is_path(claim.name):
+        copy = "stop its services, copy the path to" if is_up else "put a copy of the path on"
+        return f'{copy} {target}, and run "swarmlet volume claim --force {argument} {target}"'
+    if is_up:
+        return f'"swarmlet volume move {argument} {target}" takes it there'
+    return f'"swarmlet volume restore --node {target} {argument}" restores its backup there'
 
 
 def users_of(view: Tables, key: VolumeKey) -> list[pb.Task]:
@@ -210,12 +247,38 @@ def write_claim(
         changed.pending_marks.extend(_pending_marks(tx, claim, spec)[-PENDING_MARKS_MAX:])
 
 
+def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.VolumeUse]:
+    """The task's mounts of what is claimed, unless the claim lists them already or is full."""
+    if view.feature_level < PATH_CLAIMS_LEVEL or len(claim.uses) >= USES_MAX:
+        return []
+    name = claim.spec.name
+    uses = [
+        pb.VolumeUse(
+            service=task.service_name,
+            slot=task.slot if is_path(name) else 0,
+            target=storage.target,
+            stack=task.service_labels.get(STACK_LABEL, ""),
+        )
+        for storage in map(Storage.of, task.spec.container_spec.mounts)
+        if name_for(task, storage) == name
+    ]
+    return [use for use in uses if use not in claim.uses]
+
+
+def record_uses(tx: Transaction, key: VolumeKey, task: pb.Task) -> None:
+    claim = tx.get(pb.VolumeClaim, key.claim_id)
+    if claim is not None and (uses := missing_uses(tx.view, claim, task)):
+        with tx.edit(claim) as changed:
+            changed.uses.extend(uses)
+
+
 def _pending_marks(
     tx: Transaction, old: pb.VolumeClaim, new: pb.VolumeClaimSpec
 ) -> list[pb.PendingVolumeMark]:
     """The marks that are still to be set once the claim has the new spec."""
     pending = list(old.pending_marks)
-    if old.has_data:
+    # A path is the user's own folder, into which no mark is written.
+    if old.has_data and not is_path(new.name):
         mark_id = id_from("volume-mark", old.id, str(old.version.index), str(old.updated_at.ToNanoseconds()))
         mark = pb.VolumeMark(name=new.name, id=mark_id, successor=new.hostname)
         pending.append(pb.PendingVolumeMark(node_id=old.spec.node_id, hostname=old.spec.hostname, mark=mark))

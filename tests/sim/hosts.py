@@ -30,6 +30,7 @@ from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.logbroker import LogBroker
+from swarmlet.manager.losses import find_losses
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.node.manager import Manager
@@ -239,6 +240,7 @@ class SimManager(Manager):
             report_source=self._reports,
             agents=self._calls,
             try_placement=try_placement,
+            find_losses=find_losses,
             token_rng=rng,
         )
         self.control = ForwardingControl(self._control, consensus=self.raft, connect=self._stub_of, rng=rng)

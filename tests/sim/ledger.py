@@ -18,6 +18,8 @@ from tests.simulated import Behaviour, SimulatedController, _SimulatedTask
 
 TARGET = "/data"
 """The image declares it as a volume."""
+SHARE = "/mnt/nfs"
+"""Where hosts mount one file server."""
 
 
 class Ledger:
@@ -29,7 +31,10 @@ class Ledger:
         self.rows = b""
         self.is_loss_allowed = False
         """While a flag has asked for it, or a warning has announced it."""
+        self.may_go_back = False
+        """After a warning that a server goes on with other rows. It must not start without any."""
         self.losses: list[str] = []
+        self.shared_paths: dict[str, Copy] = {}
         self._written = 0
 
     def servers(self) -> list[tuple[pb.Task, Copy]]:
@@ -50,6 +55,9 @@ class Ledger:
         writers = sorted(each.name for each, other in engine.servers() if other is copy)
         if len(writers) > 1:
             self._lose(f"two servers write to the same data ({', '.join(writers)} on {engine.hostname})")
+        elif copy.data != self.rows and copy.data and self.may_go_back:
+            self.losses.append(f"{task.name} has gone back to other rows")
+            self.rows = copy.data
         elif copy.data != self.rows:
             missing = len(set(self.rows.splitlines()) - set(copy.data.splitlines()))
             self._lose(f"{task.name} has started without acknowledged rows ({missing} on {engine.hostname})")
@@ -70,6 +78,7 @@ class DatabaseEngine(VolumeEngine):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.paths: dict[str, Copy] = {}
+        self.has_share = True
         self._copies: dict[str, Callable[[], Copy]] = {}
         self._folders: set[str] = set()
         self.unnamed: dict[str, str] = {}
@@ -83,6 +92,8 @@ class DatabaseEngine(VolumeEngine):
     async def describe(self) -> pb.NodeDescription:
         description = await super().describe()
         description.engine.runtime, description.volumes.keeps_folders = "docker", True
+        description.volumes.shared_mounts.extend([SHARE] if self.has_share else [])
+        description.volumes.empty.extend(name for name, copy in sorted(self.volumes.items()) if not copy.data)
         for name in sorted(self._folders & self.volumes.keys()):
             description.volumes.folders.add(
                 name=name, is_written=bool(self.volumes[name].data), has_files=True
@@ -110,7 +121,9 @@ class DatabaseEngine(VolumeEngine):
         container = task.spec.container_spec
         mount = next((each for each in container.mounts if each.target == TARGET), pb.Mount())
         if mount.source and mount.type == pb.MOUNT_TYPE_BIND:
-            return lambda: self.paths.setdefault(mount.source, Copy())
+            is_shared = self.has_share and mount.source.startswith(SHARE)
+            paths = self.ledger.shared_paths if is_shared else self.paths
+            return lambda: paths.setdefault(mount.source, Copy())
         if not mount.source and any(config.file.name == TARGET for config in container.configs):
             own = Copy()
             return lambda: own

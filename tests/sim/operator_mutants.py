@@ -14,10 +14,10 @@ from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import secrets_configs, services
 from swarmlet.manager import volume_mover
+from swarmlet.manager.losses import writers
 from swarmlet.rules.convergence.convergence import Convergence
 from swarmlet.stack import preview
 from swarmlet.store import volumes
-from swarmlet.store.losses import services as service_losses
 from swarmlet.store.transaction import Transaction
 
 
@@ -35,7 +35,7 @@ def dry_runs_that_ignore_gates() -> object:
 
 
 def deployments_that_ignore_orphans() -> object:
-    return mock.patch.object(service_losses, "_second_writers", lambda *_: ())
+    return mock.patch.object(writers, "_excludes", lambda *_: False)
 
 
 def commands_that_do_not_wait() -> object:

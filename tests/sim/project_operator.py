@@ -9,9 +9,9 @@ import asyncio
 import random
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
@@ -25,6 +25,7 @@ from swarmlet.cli.remote import session
 from swarmlet.control.operations.restic import Restic
 from swarmlet.store.watch import Change
 from tests.sim import lockstep
+from tests.sim.clusterruns import exceptions_are_violations
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.ledger import TARGET, DatabaseEngine, Ledger
 from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
@@ -37,6 +38,7 @@ HOME = "w0"
 """Where the database first runs."""
 REBOOT_SECONDS = 20.0
 """Long enough for tasks to move, as they do when a host shuts down."""
+LOST_SECONDS = 45.0
 _FLAGS = {"--allow-data-loss", "--force"}
 _OURS_ALONE = (
     "compose up",
@@ -62,6 +64,17 @@ class Checkout:
     constraint: str = ""
     order: str = "stop-first"
     has_backup: bool = False
+    project: str = STACK
+    """Its folder's name."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """More keys of the database's `deploy`."""
+    extension: Mapping[str, Any] = field(default_factory=dict)
+    """More keys of its `x-swarmlet`."""
+    more_mounts: Sequence[str] = ()
+    others: Mapping[str, Any] = field(default_factory=dict)
+    """More services."""
+    top: Mapping[str, Any] = field(default_factory=dict)
+    """More keys at the file's top."""
 
     def write(self, directory: Path) -> None:
         shutil.rmtree(directory, ignore_errors=True)
@@ -75,18 +88,21 @@ class Checkout:
             "image": self.image,
             "restart": "always",
             "secrets": ["password"],
-            "volumes": [f"{self.mount}:{TARGET}"] if self.mount else [],
+            "volumes": [*([f"{self.mount}:{TARGET}"] if self.mount else []), *self.more_mounts],
             "deploy": {
                 "placement": {"constraints": [self.constraint] if self.constraint else []},
                 "update_config": rollout,
                 "rollback_config": dict(rollout),
+                **self.settings,
             },
             "x-swarmlet": {"backup": {"cron": "0 3 1 1 *", "stop": True}} if self.has_backup else {},
         }
+        service["x-swarmlet"] = {**service["x-swarmlet"], **self.extension}
         content = {
-            "services": {self.name: service},
+            "services": {self.name: service, **self.others},
             "secrets": {"password": {"file": "./password"}},
             "volumes": {"data": {}, "other": {}},
+            **self.top,
         }
         (directory / "compose.yaml").write_text(yaml.safe_dump(content))
 
@@ -153,7 +169,8 @@ class ProjectOperator(Operator):
         self.outcomes.clear()
 
     async def up(self, *flags: str, **edits: Any) -> None:
-        project = ["--project-directory", str(self._directory / STACK), "-f", self._file]
+        folder = self._directory / edits.get("project", self.checkout.project)
+        project = ["--project-directory", str(folder), "-f", str(folder / "compose.yaml")]
         await self._deploy(edits, "compose", *project, "up", "--pull=never", "--force", *flags)
 
     async def up_with(self, flags: list[str], **edits: Any) -> None:
@@ -176,10 +193,25 @@ class ProjectOperator(Operator):
     async def command(self, line: str) -> Outcome:
         """Runs a command in which DB stands for the database's service, and HERE for its node."""
         nodes = [task.node_id for task, _ in self.ledger.servers()] or [HOME]
-        line = line.replace("DB", f"{STACK}_{self.checkout.name}").replace("HERE", nodes[0])
+        line = line.replace("DB", f"{self.checkout.project}_{self.checkout.name}").replace("HERE", nodes[0])
         return await self._judged(
             line.replace("FILE", self._file).replace("WAIT", " ".join(WAIT_TIMEOUT)).split()
         )
+
+    async def lose_node(self, name: str = HOME) -> None:
+        """Cuts a host's power for longer than tasks wait for a silent node."""
+        self._tell(f"FAULT: {name} loses power")
+        self.ledger.write()
+        self._gone.add(name)
+        with self.world.disturbed_for(LOST_SECONDS):
+            self.world.crash(name, power=True)
+        await asyncio.sleep(LOST_SECONDS)
+
+    async def bring_back(self, name: str = HOME) -> None:
+        self._tell(f"{name} starts again")
+        self._gone.discard(name)
+        self.world.start(name)
+        await self._settle()
 
     async def drain(self) -> None:
         await self.command("node update --availability drain HERE")
@@ -204,11 +236,11 @@ class ProjectOperator(Operator):
 
     @property
     def _file(self) -> str:
-        return str(self._directory / STACK / "compose.yaml")
+        return str(self._directory / self.checkout.project / "compose.yaml")
 
     async def _deploy(self, edits: dict[str, Any], *words: str) -> None:
         checkout = replace(self.checkout, **edits)
-        checkout.write(self._directory / STACK)
+        checkout.write(self._directory / checkout.project)
         self._tell(f"checks out: {checkout}")
         outcome = await self._judged([*words, *WAIT_TIMEOUT])
         if outcome.has_changed or not outcome.result.status:
@@ -228,6 +260,8 @@ class ProjectOperator(Operator):
                 before.append([each for each in printed.splitlines() if each.startswith("WARNING: ")])
                 is_announced = any("without" in each or "destroy" in each for each in before[0])
                 ledger.is_loss_allowed |= bool(flags) or (is_announced and not line.startswith(_OURS_ALONE))
+                # Going back to rows that were left earlier needs no flag.
+                ledger.may_go_back = any("has data already" in each for each in before[0])
             return False
 
         ledger.write()
@@ -248,8 +282,8 @@ class ProjectOperator(Operator):
 
         def is_at_rest(task: pb.Task) -> bool:
             is_waiting = task.status.state == pb.TASK_STATE_PENDING and bool(task.status.err)
-            is_over = not taskstate.is_desired(task) and (
-                task.node_id in self._gone or not taskstate.is_occupying(task)
+            is_over = task.node_id in self._gone or not (
+                taskstate.is_desired(task) or taskstate.is_occupying(task)
             )
             return is_waiting or is_over or taskstate.is_running(task)
 
@@ -301,11 +335,29 @@ class ProjectOperator(Operator):
             yield
 
     def _are_nodes_up(self) -> bool:
-        ready = [node.id for node in self._view.nodes if node.status.state == pb.NODE_STATE_READY]
+        nodes = [node for node in self._view.nodes if node.id not in self._gone]
+        ready = [node.id for node in nodes if node.status.state == pb.NODE_STATE_READY]
         daemons = [self.world.hosts[name].daemon for name in ready]
         return (
             self.world.calm_since <= self.world.time()
             and self.world.leader() is not None
-            and len(ready) == len(self._view.nodes)
+            and len(ready) == len(nodes)
             and all(daemon and daemon.agent and daemon.agent.is_connected for daemon in daemons)
         )
+
+
+@asynccontextmanager
+async def deployed(directory: Path, **files: Any) -> AsyncIterator[ProjectOperator]:
+    """A swarm of a manager and two workers, on which the database serves its first rows."""
+    world = ClusterWorld(
+        0, managers=1, workers=2, heartbeat_seconds=0.5, election_seconds=1.5, new_engine=DatabaseEngine
+    )
+    with exceptions_are_violations(world):
+        operator = ProjectOperator(world, directory, random.Random(0))
+        try:
+            await world.form()
+            await operator.start(**files)
+            assert operator.ledger.is_served(), "\n".join(operator.story)
+            yield operator
+        finally:
+            operator.close()

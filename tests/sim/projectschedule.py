@@ -12,9 +12,15 @@ from tests.sim.operatorschedule import Command, a_fault, weighted
 from tests.sim.schedule import Schedule, Step
 
 COMMANDS = 6
-_HELD = [{"mount": "data"}, {"mount": ""}, {"mount": "./site", "has_files": True}, {"mount": "./site"}]
+_HELD = [
+    {"mount": "data"},
+    {"mount": ""},
+    {"mount": "./site", "has_files": True},
+    {"mount": "./site"},
+    {"mount": "/srv/db"},
+]
 """Places whose tasks wait for a node that is lost. From the others they fail over, as under Docker."""
-_NOT_HELD = [{"mount": "/srv/db"}, {"mount": "data", "by_stack": True}, {"by_stack": True}]
+_NOT_HELD = [{"mount": "/srv/db", "by_stack": True}, {"mount": "data", "by_stack": True}, {"by_stack": True}]
 _LINES = [
     "service restart WAIT DB",
     "service rollback WAIT DB",

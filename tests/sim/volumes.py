@@ -28,6 +28,7 @@ class Copy:
     data: bytes = b""
     move_id: str = ""
     mark: pb.VolumeMark | None = None
+    imported_ns: int = 0
 
 
 class VolumeEngine(Engine):
@@ -43,6 +44,9 @@ class VolumeEngine(Engine):
         description.volumes.CopyFrom(
             pb.VolumeInventory(names=sorted(self.volumes), is_complete=True, superseded=marks)
         )
+        for name, copy in sorted(self.volumes.items()):
+            if copy.imported_ns:
+                description.volumes.imported.add(name=name).at.FromNanoseconds(copy.imported_ns)
         return description
 
     def create(self, task: pb.Task, behaviour: Behaviour) -> _SimulatedTask:
@@ -73,7 +77,7 @@ class VolumeEngine(Engine):
                 yield pb.VolumeAnswer(facts=facts)
                 return
             case "export":
-                copy = self._unused(name)
+                copy = self._unused(name) if call.move_id or copy is None else copy
                 yield pb.VolumeAnswer()
                 await asyncio.sleep(COPY_SECONDS)
                 yield pb.VolumeAnswer(data=copy.data)
@@ -86,11 +90,13 @@ class VolumeEngine(Engine):
                 data = b""
                 while not (message := await anext(inputs)).stdin_closed:
                     data += message.stdin
-                yield pb.VolumeAnswer(checksum=_checksum(data))
-                while not (await anext(inputs)).commit:
-                    pass
+                if call.move_id:
+                    yield pb.VolumeAnswer(checksum=_checksum(data))
+                    while not (await anext(inputs)).commit:
+                        pass
                 self._check_is_new(call)
-                self.volumes[name] = Copy(data, call.move_id)
+                now_ns = int(asyncio.get_running_loop().time() * 1e9)
+                self.volumes[name] = Copy(data, call.move_id, imported_ns=0 if call.move_id else now_ns)
             case "remove":
                 if call.move_id in ("", self._unused(name).move_id):
                     del self.volumes[name]

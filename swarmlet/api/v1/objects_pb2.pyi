@@ -1050,6 +1050,10 @@ class VolumeInventory(_message.Message):
     FOLDERS_FIELD_NUMBER: _builtins.int
     KEEPS_FOLDERS_FIELD_NUMBER: _builtins.int
     UNWRITTEN_FIELD_NUMBER: _builtins.int
+    SHARED_MOUNTS_FIELD_NUMBER: _builtins.int
+    LOCAL_MOUNTS_FIELD_NUMBER: _builtins.int
+    EMPTY_FIELD_NUMBER: _builtins.int
+    IMPORTED_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
     keeps_folders: _builtins.bool
@@ -1070,6 +1074,22 @@ class VolumeInventory(_message.Message):
     def unwritten(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Volumes without a name to which their running tasks have not written."""
 
+    @_builtins.property
+    def shared_mounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where the host has mounted a file system that other hosts can mount too, such as NFS."""
+
+    @_builtins.property
+    def local_mounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where it has mounted another kind below one of these."""
+
+    @_builtins.property
+    def empty(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `names` that have no file."""
+
+    @_builtins.property
+    def imported(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportedVolume]:
+        """Those of `names` that `volume import` has made."""
+
     def __init__(
         self,
         *,
@@ -1080,14 +1100,41 @@ class VolumeInventory(_message.Message):
         folders: _abc.Iterable[Global___ProjectFolder] | None = ...,
         keeps_folders: _builtins.bool = ...,
         unwritten: _abc.Iterable[_builtins.str] | None = ...,
+        shared_mounts: _abc.Iterable[_builtins.str] | None = ...,
+        local_mounts: _abc.Iterable[_builtins.str] | None = ...,
+        empty: _abc.Iterable[_builtins.str] | None = ...,
+        imported: _abc.Iterable[Global___ImportedVolume] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["folders", b"folders", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "names", b"names", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeInventory: _TypeAlias = VolumeInventory  # noqa: Y015
+
+@_typing.final
+class ImportedVolume(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportedVolume: _TypeAlias = ImportedVolume  # noqa: Y015
 
 @_typing.final
 class ProjectFolder(_message.Message):
@@ -2541,6 +2588,7 @@ class Task(_message.Message):
     RESTARTS_FIELD_NUMBER: _builtins.int
     LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
+    SHARED_PATHS_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
     ROLLBACK_IMAGE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -2609,6 +2657,10 @@ class Task(_message.Message):
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]:
         """Those that it takes over from its slot, and those that it has made for it. From feature level 4 on."""
 
+    @_builtins.property
+    def shared_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The sources of its mounts that lay on a shared file system of its node when it was assigned."""
+
     def __init__(
         self,
         *,
@@ -2638,12 +2690,13 @@ class Task(_message.Message):
         restarts: _builtins.int = ...,
         left_volumes_on: _builtins.str = ...,
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
+        shared_paths: _abc.Iterable[_builtins.str] | None = ...,
         one_off: Global___OneOff.ValueType = ...,
         rollback_image: _builtins.str | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
@@ -3384,7 +3437,9 @@ Global___PendingVolumeMark: _TypeAlias = PendingVolumeMark  # noqa: Y015
 
 @_typing.final
 class VolumeClaim(_message.Message):
-    """Binds the tasks that use a local volume to the node that has its data. From feature level 2 on."""
+    """Binds the tasks that use a local volume to the node that has its data. From feature level 2 on.
+    From level 6 on, a name that begins with a slash is a path of that node.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3398,6 +3453,8 @@ class VolumeClaim(_message.Message):
     PENDING_MARKS_FIELD_NUMBER: _builtins.int
     VOIDED_MARKS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    USES_FIELD_NUMBER: _builtins.int
+    CHOSEN_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
@@ -3421,6 +3478,14 @@ class VolumeClaim(_message.Message):
     def owner(self) -> Global___UnnamedVolume:
         """Of a volume without a name: the slot whose tasks mount it, and where."""
 
+    @_builtins.property
+    def uses(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUse]:
+        """Who has mounted it. This outlives the services. From feature level 6 on."""
+
+    @_builtins.property
+    def chosen_at(self) -> _timestamp_pb2.Timestamp:
+        """Of a path: when a user said that this node has its data."""
+
     def __init__(
         self,
         *,
@@ -3434,11 +3499,42 @@ class VolumeClaim(_message.Message):
         pending_marks: _abc.Iterable[Global___PendingVolumeMark] | None = ...,
         voided_marks: _abc.Iterable[_builtins.str] | None = ...,
         owner: Global___UnnamedVolume | None = ...,
+        uses: _abc.Iterable[Global___VolumeUse] | None = ...,
+        chosen_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "updated_at", b"updated_at", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeClaim: _TypeAlias = VolumeClaim  # noqa: Y015
+
+@_typing.final
+class VolumeUse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    slot: _builtins.int
+    """Only for a path, of which each node can have a claim."""
+    target: _builtins.str
+    stack: _builtins.str
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        target: _builtins.str = ...,
+        stack: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "slot", b"slot", "stack", b"stack", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeUse: _TypeAlias = VolumeUse  # noqa: Y015

@@ -19,7 +19,7 @@ from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
 from swarmlet.rules.backups.layout import TEMPORARY_SUFFIXES
 from swarmlet.rules.departure import is_silent
-from swarmlet.rules.volumes import describe_volumes, volume_argument
+from swarmlet.rules.volumes import describe_volumes, is_path, volume_argument
 
 _REPLACED_LABEL = "swarmlet.replaced"
 """On a node whose replacement has begun: the role that it had."""
@@ -149,6 +149,12 @@ def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Nod
             is_leftover = volume.HasField("superseded") or volume.name.endswith(TEMPORARY_SUFFIXES)
             if volume.name not in present and not is_leftover:
                 unclaimed.append(volume.name)
+        elif is_path(volume.name):
+            notes.append(
+                f"the tasks of its pinned path {volume.name} wait for the data. Once {name} has it, run "
+                f'"swarmlet volume claim --force {argument} {name}"; '
+                f'after "swarmlet volume release {argument}" they start without data'
+            )
         elif volume.name not in present:
             notes.append(
                 f"the tasks of its pinned volume {volume.name} wait for the data. "

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from swarmlet.api import pb
-from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
+from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL
 from swarmlet.compose.up.folders import has_packed_files
 from swarmlet.rules.project_files import folder_names
 
@@ -26,6 +26,7 @@ class Deployed:
     """The claimed volumes without a name, by service and target."""
     obstacle: str = ""
     """Why writable folders cannot be volumes with the project's files yet; empty if they can."""
+    pins_paths: bool = False
 
 
 def find_deployed(
@@ -56,6 +57,7 @@ def find_deployed(
         folders=folders,
         unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
         obstacle=_obstacle(nodes, feature_level),
+        pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
     )
 
 

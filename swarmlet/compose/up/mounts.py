@@ -162,6 +162,8 @@ class Mounts:
         if mount["type"] == "bind":
             if mount.get("read_only") or not is_data_path(source):
                 return "the node's own"
+            if pinned and self._deployed.pins_paths:
+                return "the node's own, made if it is missing. Pinned, unless it is on a shared file system"
             return "the node's own, made if it is missing. A task on another node does not see its data"
         if mount["type"] != "volume":
             return "in memory"

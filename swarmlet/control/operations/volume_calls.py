@@ -9,8 +9,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
-from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, find_host, key_of
+from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of
@@ -44,7 +44,7 @@ async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: p
 
 def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:
     """The id of the node whose volume is meant. Raises NotFound, and InvalidArgument if it is not clear."""
-    copies = copies_of(view, key_of(name).name)
+    copies = copies_of(view, claim_key(name).name)
     if reference:
         return find_host(view, reference, own_id=own_id).id
     claimed = [copy for copy in copies if copy.HasField("claim")]
@@ -60,7 +60,7 @@ def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_clai
 async def export_volume(
     view: Tables, agents: AgentCaller, request: pb.ExportVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    node_id = node_with(view, request.name, request.node, own_id=own_id, uses_claim=True)
+    node_id = node_with(view, key_of(request.name).name, request.node, own_id=own_id, uses_claim=True)
     async with aclosing(
         call_node(view, agents, node_id, pb.VolumeCall(name=request.name, export=True))
     ) as responses:
@@ -105,8 +105,8 @@ async def import_volume(
 async def remove_volume(
     store: Store, agents: AgentCaller, request: pb.RemoveVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    """Removes one node's volume with its claim. Of a node that was removed, only the claim is left."""
-    view, name = store.view, request.name
+    """Removes one node's volume with its claim. Of a removed node, and of a path, only the claim."""
+    view, name = store.view, claim_key(request.name).name
     # Never by the claim: that copy is the one to keep.
     node_id = node_with(view, name, request.node, own_id=own_id, uses_claim=False)
     check_not_moving(view, name)
@@ -115,7 +115,9 @@ async def remove_volume(
     for claim in claims:
         users += [] if claim.spec.released else users_of(view, VolumeKey(name, claim.spec.replica))
     if busy := sorted({task.service_name for task in users if is_occupying(task) or is_desired(task)}):
-        raise FailedPrecondition(f"volume {name} is in use by service {', '.join(busy)}")
+        raise FailedPrecondition(f"{describe_claimed(name)} is in use by service {', '.join(busy)}")
+    if is_path(name) and not claims:
+        raise NotFound(f"path {name} has no claim on {view.hostname(node_id)}")
     node = view.nodes.get(node_id)
     if node is not None and (not claims or name in node.description.volumes.names):
         await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
@@ -14,17 +14,18 @@ from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, is_moving
+from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
+    awaited_claims,
     can_mark,
     claim_of,
-    claimed_keys,
     holders_of,
     is_superseded,
     placement_of,
     users_of,
+    way_off_node,
     write_claim,
 )
 from swarmlet.util.quantities import format_size
@@ -59,14 +60,23 @@ async def move_volume(
 
         await store.update(begin, operation_id=request.operation_id)
     users = [task for task in users_of(view, key) if is_desired(task)]
-    others = {other.name for task in users for other in claimed_keys(view, task) if _stays(view, other, key)}
-    yield pb.MoveVolumeResponse(
-        claim_id=key.claim_id,
-        service_ids=[] if others else sorted({task.service_id for task in users}),
-        warnings=[
-            f"its users start again only when volume {name} is moved there too" for name in sorted(others)
-        ],
-    )
+    target_id = (claim_of(view, key) or pb.VolumeClaim()).move.target_node_id
+    service_ids, warnings = starting_services(view, users, target_id)
+    yield pb.MoveVolumeResponse(claim_id=key.claim_id, service_ids=service_ids, warnings=warnings)
+
+
+def starting_services(view: Tables, users: Sequence[pb.Task], node_id: str) -> tuple[list[str], list[str]]:
+    """Returns the ids of the services that can start once a volume is on that node, and why others cannot."""
+    waiting, warnings = set(), {}
+    for task in users:
+        for claim in awaited_claims(view, task, node_id):
+            waiting.add(task.service_id)
+            way = way_off_node(view, claim.spec, claim.spec.node_id, view.hostname(node_id))
+            warnings[claim.id, task.service_id] = (
+                f"service {task.service_name} starts again only when its {describe_claimed(claim.spec.name)} "
+                f"is there too: {way}"
+            )
+    return sorted({task.service_id for task in users} - waiting), sorted(warnings.values())
 
 
 def begin_replacement(
@@ -126,15 +136,6 @@ def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -
     assert claim is not None
     with transaction.edit(claim) as changed:
         changed.move.CopyFrom(move)
-
-
-def _stays(view: Tables, other: VolumeKey, moved: VolumeKey) -> bool:
-    claim, moving = claim_of(view, other), claim_of(view, moved)
-    if other == moved or claim is None or moving is None:
-        return False
-    return (
-        claim.move.target_node_id if is_moving(claim) else claim.spec.node_id
-    ) != moving.move.target_node_id
 
 
 def _cancel(transaction: Transaction, key: VolumeKey) -> None:

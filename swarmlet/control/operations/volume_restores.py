@@ -30,6 +30,7 @@ from swarmlet.control.operations.volume_moves import (
     check_replacement,
     is_kept_name,
     kept_name,
+    starting_services,
 )
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
@@ -184,8 +185,8 @@ class Restores:
     async def _put_in_place(self, plan: _Plan) -> pb.RestoreVolumeResponse:
         users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
         kept = await (self._replace(plan) if plan.is_claimed else self._install(plan))
-        service_ids = sorted({task.service_id for task in users})
-        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids)
+        service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
+        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
 
     async def _prepare(self, plan: _Plan) -> None:
         """Checks all that can be known before the data is read."""

@@ -9,7 +9,6 @@ from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_node
 from swarmlet.raft.membership import LOSS_OF_QUORUM, fault_tolerance_warning, keeps_majority
-from swarmlet.store.losses import loss_warnings
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 
@@ -49,7 +48,6 @@ class Nodes(ControlBase):
         if request.spec.availability not in pb.NodeAvailability.values():
             raise InvalidArgument(f"invalid Availability: {request.spec.availability}")
         warning = ""
-        left_behind: list[str] = []
         requested_for = pb.Node(id=request.node_id)
 
         def update(transaction: Transaction) -> None:
@@ -65,9 +63,8 @@ class Nodes(ControlBase):
             if request.spec != current.spec:
                 with transaction.edit(current) as changed:
                     changed.spec.CopyFrom(request.spec)
-                if not request.losses_shown:
-                    left_behind[:] = loss_warnings(transaction.view, nodes=[changed])
 
+        left_behind = [] if request.losses_shown else await self._loss_warnings(update)
         index = await self._commit(request.operation_id, update)
         try:
             node = self._find_node(self.store.view, requested_for.id)
@@ -78,8 +75,6 @@ class Nodes(ControlBase):
         return pb.UpdateNodeResponse(node=self._shown(node), index=index, warnings=warnings)
 
     async def remove_node(self, request: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
-        warnings: list[str] = []
-
         def remove(transaction: Transaction) -> None:
             node = self._find_node(transaction.view, request.node_id)
             if any(member.node_id == node.id for member in self.consensus.members):
@@ -89,10 +84,9 @@ class Nodes(ControlBase):
                 )
             if node.status.state == pb.NODE_STATE_READY and not request.force:
                 raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
-            if not request.losses_shown:
-                warnings[:] = loss_warnings(transaction.view, removed_node_ids=[node.id])
             transaction.delete(pb.Node, node.id)
 
+        warnings = [] if request.losses_shown else await self._loss_warnings(remove)
         index = await self._commit(request.operation_id, remove)
         return pb.RemoveNodeResponse(index=index, warnings=warnings)
 

@@ -8,12 +8,11 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.control.resources.services import Services
+from swarmlet.control.resources.services import Services, check_secret_variables
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.rules.losses import describe_loss
-from swarmlet.store.losses import losses
 from swarmlet.store.tables import Tables
 
 PlacementTrial = Callable[
@@ -28,7 +27,7 @@ class Previews(Services):
 
     async def preview_losses(self, request: pb.PreviewLossesRequest) -> pb.PreviewLossesResponse:
         """Returns what the change would lose, and changes nothing."""
-        return pb.PreviewLossesResponse(losses=losses(self.store.view, request))
+        return pb.PreviewLossesResponse(losses=await self.find_losses(self.store.view, request, self.now()))
 
     async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:
         """Returns what deploying the specs would change, and changes nothing.
@@ -40,7 +39,7 @@ class Previews(Services):
         for spec in request.specs:
             fill_defaults(spec)
         change = pb.PreviewLossesRequest(specs=request.specs, removed_service_ids=request.removed_service_ids)
-        lost = [] if request.losses_shown else losses(self.store.view, change)
+        lost = [] if request.losses_shown else await self.find_losses(self.store.view, change, self.now())
         for spec in request.specs:
             found = response.services.add(name=spec.name)
             current = self.store.view.services.by_name(spec.name)
@@ -53,6 +52,7 @@ class Previews(Services):
             is_known = current is not None and spec in (current.spec, current.previous_spec)
             if not is_known and not spec.endpoint_spec.is_router:
                 validate_service_spec(spec)
+            check_secret_variables(self.store.view, spec)
             before = None if current is None else current.spec
             warnings = [
                 *(describe_loss(loss) for loss in lost if loss.service == spec.name),

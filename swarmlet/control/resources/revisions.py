@@ -13,6 +13,7 @@ from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.revision_changes import is_same_revision, scale_like
 from swarmlet.control.validation.backups import validate_policy
+from swarmlet.control.validation.holds import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
@@ -115,8 +116,12 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
 def with_present_backup(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
     """Returns a copy of an earlier spec for a rollback, which keeps the present backup settings.
 
-    If these do not fit the earlier spec, as when that has no volume, it keeps its own.
+    If these do not fit the earlier spec, as when that has no volume, it keeps its own. An imported service
+    does not begin to wait again for a host that has moved.
     """
+    earlier = deepcopy(earlier)
+    for constraint in set(awaited_constraints(earlier)) - set(awaited_constraints(present)):
+        earlier.task_template.placement.constraints.remove(constraint)
     spec = deepcopy(earlier)
     spec.ClearField("backup")
     if present.HasField("backup"):
@@ -124,7 +129,7 @@ def with_present_backup(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.
     try:
         validate_policy(spec)
     except InvalidArgument:
-        return deepcopy(earlier)
+        return earlier
     return spec
 
 

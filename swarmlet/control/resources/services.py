@@ -59,7 +59,6 @@ from swarmlet.rules.revision import (
 from swarmlet.rules.secret_variables import variable_value
 from swarmlet.rules.writers import rollback_refusal, single_writer_refusal
 from swarmlet.store.following import add_follow_status, note_replacement, note_rollback
-from swarmlet.store.losses import loss_warnings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -112,7 +111,6 @@ class Services(ControlBase):
         validate_service_spec(requested)
         check_settings(requested)
         check_deployment(request.deployment)
-        lost: list[str] = []
 
         def create(transaction: Transaction) -> None:
             if transaction.get(pb.Service, service_id) is not None:
@@ -129,10 +127,9 @@ class Services(ControlBase):
             check_allowed(transaction.view, service.spec)
             check_level(transaction.view, service.spec)
             restore_holds(transaction, service.spec)
-            if not request.losses_shown:
-                lost[:] = loss_warnings(transaction.view, specs=[service.spec])
             transaction.create(service)
 
+        lost = [] if request.losses_shown else await self._loss_warnings(create)
         index = await self._commit(operation_id, create)
         warnings = [*lost, *self._warnings(requested, None)]
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
@@ -143,7 +140,6 @@ class Services(ControlBase):
         check_deployment(request.deployment)
         is_rollback = request.rollback in (ROLLBACK_PREVIOUS, ROLLBACK_REVISION)
         requested_for = pb.Service(id=request.service_id)
-        lost: list[str] = []
 
         def update(transaction: Transaction) -> None:
             nonlocal requested_for
@@ -177,10 +173,9 @@ class Services(ControlBase):
             _check_references(view, changed.spec)
             check_level(view, changed.spec)
             check_volumes_stay(view, current, changed.spec)
-            if not request.losses_shown:
-                lost[:] = loss_warnings(view, specs=[changed.spec], is_rollback=is_rollback)
             store_changed(transaction, changed)
 
+        lost = [] if request.losses_shown else await self._loss_warnings(update, is_rollback=is_rollback)
         index = await self._commit(request.operation_id, update)
         try:
             service = find_named(self.store.view.services, requested_for.id)
@@ -438,7 +433,12 @@ def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
         missing = [name for name, found in named if found is None or found.spec.name != name]
         if missing:
             raise InvalidArgument(f"{plural(len(missing), word)} not found: {', '.join(missing)}")
-    for reference in container.secrets:
+    check_secret_variables(view, spec)
+
+
+def check_secret_variables(view: Tables, spec: pb.ServiceSpec) -> None:
+    """Raises InvalidArgument if a stored secret cannot be the variable that the spec makes of it."""
+    for reference in spec.task_template.container_spec.secrets:
         if reference.env and (secret := view.secrets.get(reference.secret_id)):
             variable_value(reference, secret.spec.data)
 

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import posixpath
+
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, require_feature
+from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_node
+from swarmlet.rules.storage import is_data_path
 from swarmlet.rules.volumes import (
     NAME,
     SHARED,
     VolumeKey,
+    describe_claimed,
     describe_mark,
     expected_node_id,
     is_moving,
+    is_path,
     volume_names,
 )
 from swarmlet.store.tables import Tables
@@ -36,6 +41,7 @@ from swarmlet.store.volumes import (
 
 _FILTERS = frozenset({"name", "node"})
 _NAMES_MAX = 20
+_PATH_LENGTH_MAX = 4096
 
 
 class Volumes(ControlBase):
@@ -52,7 +58,7 @@ class Volumes(ControlBase):
         return response
 
     async def claim_volume(self, request: pb.ClaimVolumeRequest) -> pb.ClaimVolumeResponse:
-        key = key_of(request.name, request.replica)
+        key = claim_key(request.name, request.replica)
         warnings: list[str] = []
 
         def claim(transaction: Transaction) -> None:
@@ -63,7 +69,9 @@ class Volumes(ControlBase):
                 _claim_for_expected(transaction, key, request.expected_hostname)
                 return
             node = find_host(view, request.node, own_id=self.consensus.node_id)
-            _check_claim(view, key, node, is_forced=request.force)
+            if is_path(key.name):
+                _check_path_claim(view, key, node, is_forced=request.force)
+            _check_claim(view, key, node, is_forced=request.force or is_path(key.name))
             elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
             warnings[:] = [
                 f"{name} keeps using another node's copy until its tasks are replaced: "
@@ -76,12 +84,15 @@ class Volumes(ControlBase):
             if marks and written is not None:
                 with transaction.edit(written) as changed:
                     changed.voided_marks[:] = [mark.id for mark in marks]
+            elif is_path(key.name) and written is not None:
+                with transaction.edit(written) as changed:
+                    changed.chosen_at.FromDatetime(self.now())
 
         index = await self._commit(request.operation_id, claim)
         return pb.ClaimVolumeResponse(index=index, warnings=warnings)
 
     async def release_volume(self, request: pb.ReleaseVolumeRequest) -> pb.ReleaseVolumeResponse:
-        key = key_of(request.name, request.replica)
+        key = claim_key(request.name, request.replica)
         warnings: list[str] = []
 
         def release(transaction: Transaction) -> None:
@@ -91,17 +102,18 @@ class Volumes(ControlBase):
             if not request.replica and any(each.replica != SHARED for each in claims):
                 places = sorted((each.replica, each.hostname) for each in claims)[:_NAMES_MAX]
                 raise FailedPrecondition(
-                    f'each replica has its own volume {key.name}: choose one with "swarmlet volume release '
+                    f"each replica has its own {describe_claimed(key.name)}: choose one with "
+                    f'"swarmlet volume release '
                     f'--replica N {key.name}" ({", ".join(f"{n} on {host}" for n, host in places)})'
                 )
             claim = claim_of(view, key)
             if claim is None:
-                raise NotFound(f"volume {key.name} has no claim{_of_replica(key)}")
+                raise NotFound(f"{describe_claimed(key.name)} has no claim{_of_replica(key)}")
             for task in users_of(view, key):
                 if is_serving(view, task) and is_pinned(view, placement_of(view, task)):
                     raise FailedPrecondition(
-                        f"volume {key.name} is in use by service {task.service_name}, which would claim it "
-                        "again: scale that to 0 first, or update it with --pin-volumes=false"
+                        f"{describe_claimed(key.name)} is in use by service {task.service_name}, which would "
+                        "claim it again: scale that to 0 first, or update it with --pin-volumes=false"
                     )
             warnings[:] = [_release_warning(view, claim)]
             with transaction.edit(claim) as changed:
@@ -114,7 +126,7 @@ class Volumes(ControlBase):
 def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
     name = claim.spec.name
     where = "was on the removed node" if view.nodes.get(claim.spec.node_id) is None else "stays on"
-    stays = f"the data of volume {name} {where} {claim.spec.hostname}"
+    stays = f"the data of {describe_claimed(name)} {where} {claim.spec.hostname}"
     others = [copy for copy in copies_of(view, name) if copy.exists and not copy.HasField("claim")]
     if not others:
         return f"{stays}; its next task may start on another node, without that data"
@@ -137,6 +149,9 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
         node_id: pb.Volume(name=name, node_id=node_id, hostname=claim.spec.hostname, claim=claim)
         for node_id, claim in claims.items()
     }
+    for node_id, claim in claims.items() if is_path(name) else ():
+        # Nodes do not list their paths.
+        copies[node_id].exists = claim.has_data and view.nodes.get(node_id) is not None
     for node in holders_of(view, name):
         copy = copies.setdefault(node.id, pb.Volume(name=name, node_id=node.id))
         copy.hostname, copy.exists = view.hostname(node.id), True
@@ -188,6 +203,7 @@ def require_claims(view: Tables) -> None:
 def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str) -> None:
     """Claims a volume for a host that has not joined yet. Only another such claim is replaced."""
     view, claim = transaction.view, claim_of(transaction.view, key)
+    key_of(key.name)
     if not NAME.fullmatch(hostname):
         raise InvalidArgument(f"invalid hostname {hostname[:300]!r}")
     if view.nodes.count("hostname", hostname):
@@ -201,13 +217,27 @@ def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str)
     write_claim(transaction, key, node, has_data=True)
 
 
+def _check_path_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
+    require_feature("pinning a path", PATH_CLAIMS_LEVEL, view.feature_level)
+    hostname, claim = view.hostname(node.id), claim_of(view, key)
+    if not is_data_path(key.name):
+        raise FailedPrecondition(f"path {key.name} belongs to the system, and holds no task on its node")
+    if claim is not None and claim.spec.node_id != node.id and not is_forced:
+        raise FailedPrecondition(
+            f"path {key.name} is claimed for {claim.spec.hostname}: copy it to {hostname} yourself; "
+            f"with --force, tasks use what {hostname} has there"
+        )
+
+
 def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
     hostname, claim = view.hostname(node.id), claim_of(view, key)
     if claim is None and len(view.volume_claims) >= CLAIMS_MAX:
         raise FailedPrecondition(f"there are {CLAIMS_MAX} claims already: remove volumes that nothing needs")
     for other in (c.spec for c in view.volume_claims.find("name", key.name) if not c.spec.released):
         if other.node_id == node.id and other.replica != key.replica:
-            raise FailedPrecondition(f"volume {key.name} on {hostname} belongs to replica {other.replica}")
+            raise FailedPrecondition(
+                f"{describe_claimed(key.name)} on {hostname} belongs to replica {other.replica}"
+            )
     if is_forced:
         return
     if marks := marks_of(view, key.name, node):
@@ -231,7 +261,20 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
         )
 
 
+def claim_key(name: str, replica: int = SHARED) -> VolumeKey:
+    """Returns the key of a volume or a path. Raises InvalidArgument."""
+    if is_path(name) and len(name) <= _PATH_LENGTH_MAX and name.isprintable():
+        return VolumeKey(posixpath.normpath(name), replica or SHARED)
+    return key_of(name, replica)
+
+
 def key_of(name: str, replica: int = SHARED) -> VolumeKey:
+    """Returns the key of a volume. Raises InvalidArgument."""
+    if is_path(name):
+        raise InvalidArgument(
+            f"{name[:300]!r} is a path of a node, whose files Swarmlet does not copy: stop its services, "
+            'copy it yourself, and name its new node with "swarmlet volume claim --force PATH NODE"'
+        )
     if not NAME.fullmatch(name):
         raise InvalidArgument(f"invalid volume name {name[:300]!r}: use up to 255 of a-z, A-Z, 0-9 and _.-")
     return VolumeKey(name, replica or SHARED)

@@ -1,12 +1,12 @@
 """Refuses a spec from an old Compose file that undoes what holds an imported service with its data.
 
 The import records that in labels. A file lacks them, whereas `service update` keeps them and is free.
+So does `compose up`: unlike Docker's `stack deploy`, it refuses whatever `manager.losses` finds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 
 from google.protobuf.json_format import MessageToJson, Parse, ParseError
 
@@ -35,8 +35,11 @@ def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_remove
         text = f"the file would undo what the import from Docker did for {current.name}: {'; '.join(edits)}"
         if is_removed:
             text += f". To do without, give the service the label {HOLD_LABEL}"
-        elif not any(each.startswith(WAITS_FOR) for each in current.task_template.placement.constraints):
-            text += '. To do without, first remove that with "swarmlet service update"'
+        elif not awaited_constraints(current):
+            text += (
+                '. To do without, first remove that with "swarmlet service update", or end this check with '
+                f'"swarmlet service update --label-rm {HOLD_LABEL} {current.name}"'
+            )
         raise FailedPrecondition(text)
 
 
@@ -56,12 +59,22 @@ def save_holds(transaction: Transaction, removed: pb.ServiceSpec) -> None:
         changed.spec.labels[_REMOVED_LABEL + removed.name] = MessageToJson(saved, indent=None)
 
 
+def saved_holds(cluster: pb.Cluster, name: str) -> pb.ServiceSpec | None:
+    """Returns what is remembered of a removed service of this name: its mounts of data, and its placement."""
+    try:
+        saved = Parse(cluster.spec.labels.get(_REMOVED_LABEL + name, ""), pb.ServiceSpec())
+    except ParseError:
+        return None
+    if not saved.task_template.placement.pin_volumes:
+        saved.task_template.placement.ClearField("pin_volumes")
+    return saved
+
+
 def inherit_holds(cluster: pb.Cluster, new: pb.ServiceSpec) -> bool:
     """Gives a new service the holds of a removed namesake, if it had any. Raises as `check_holds`."""
-    if (text := cluster.spec.labels.get(_REMOVED_LABEL + new.name)) is None:
+    if _REMOVED_LABEL + new.name not in cluster.spec.labels:
         return False
-    with suppress(ParseError):
-        saved = Parse(text, pb.ServiceSpec())
+    if (saved := saved_holds(cluster, new.name)) is not None:
         check_holds(saved, new, is_removed=True)
         keep_holds(saved, new)
     return True
@@ -78,6 +91,16 @@ def keep_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
     """Gives the labels to the spec of a file that needs no edit, so that older files are still refused."""
     if (labels := _labels(current)) and not _edits(current, requested):
         requested.labels.update({**labels, **requested.labels})
+
+
+def pass_holds_on(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
+    """Gives the labels to the spec of a Compose project, unless the service still waits for a host's move."""
+    if not awaited_constraints(current):
+        requested.labels.update({**_labels(current), **requested.labels})
+
+
+def awaited_constraints(spec: pb.ServiceSpec) -> list[str]:
+    return [each for each in spec.task_template.placement.constraints if each.startswith(WAITS_FOR)]
 
 
 def _labels(spec: pb.ServiceSpec) -> dict[str, str]:
@@ -110,7 +133,7 @@ def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str
         elif parse_constraints([each])[0] in needed:
             yield f"add the constraint {each}, which keeps it with its data"
     for lost in (each for each in storages(old) if each not in storages(new)):
-        prefix = f"{current.labels.get(STACK_LABEL)}_"
+        prefix = f"{current.labels.get(STACK_LABEL) or requested.labels.get(STACK_LABEL)}_"
         is_named = lost.is_path or lost.source.startswith(prefix)
         declared = "" if is_named else ', and declare that volume with "external: true"'
         yield f"mount {lost} at {lost.target}, which has its data{declared}"

@@ -50,7 +50,7 @@ from swarmlet.rules.revision import IN_PROGRESS
 from swarmlet.rules.writers import rollback_refusal
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.following import note_rollback
-from swarmlet.store.losses.routes import opened_paths
+from swarmlet.store.opened_paths import opened_paths
 from swarmlet.store.routes import route_conflict
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import REFERENCES, Tables

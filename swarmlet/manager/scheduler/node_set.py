@@ -68,6 +68,8 @@ class NodeInfo:
         self._host_ports: defaultdict[HostPort, Counter[str]] = defaultdict(Counter)
         self.tasks_by_service: Counter[str] = Counter()
         self.tasks = 0
+        self.avoided_by: set[str] = set()
+        """Only in a trial: the ids of the services that come here last, unless something leads them here."""
         # By task id.
         self._versions: dict[str, int] = {}
         self._usages: dict[str, Usage] = {}

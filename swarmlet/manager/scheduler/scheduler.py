@@ -29,7 +29,8 @@ from swarmlet.manager.scheduler.predecessors import (
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
-from swarmlet.rules.volumes import VolumeKey, has_mounts, local_mounts, volume_names
+from swarmlet.rules.storage import is_shared, written_paths
+from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted
@@ -45,8 +46,8 @@ CONFIRMED_MESSAGE = "scheduler confirmed task can run on preassigned node"
 class Scheduler:
     name = "scheduler"
 
-    def __init__(self) -> None:
-        self._node_set = NodeSet()
+    def __init__(self, node_set: NodeSet | None = None) -> None:
+        self._node_set = node_set or NodeSet()
 
     def keys(self, change: Change) -> Iterable[Key]:
         value = change.current
@@ -61,7 +62,7 @@ class Scheduler:
         if isinstance(value, pb.Service):
             # Waiting tasks follow the placement that the service has now.
             is_repinned = change.differs(lambda service: service.spec.task_template.placement.pin_volumes)
-            return [KEY] if is_repinned or local_mounts(value.spec.task_template) else []
+            return [KEY] if is_repinned or value.spec.task_template.container_spec.mounts else []
         if isinstance(value, pb.Task):
             is_waiting = change.new is not None and value.status.state == pb.TASK_STATE_PENDING
             is_awaited = bool(value.unnamed_volumes) and change.differs(
@@ -161,7 +162,9 @@ def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None,
     sticky_id = "" if binding.keys else previous_node(p.view, task)
     home = p.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
     obstacle = binding.absence
-    if home is not None:
+    if home is not None and binding.lacks_share(home.node):
+        obstacle = _without_share(binding, "the node")
+    elif home is not None:
         obstacle = Pipeline(task).rejection_reason(home)
         if (
             reservation := _in_place(p.view, task, p.node_set, home.node.id)
@@ -220,10 +223,13 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
     if preassigned and preassigned not in accounts:
         # The orchestrator stops it when it learns that the node is gone.
         return
-    taken = {node_id for key in p.bindings.of(group[0]).keys for node_id in p.bindings.taken_nodes(key)}
+    first = p.bindings.of(group[0])
+    taken = {node_id for key in first.keys for node_id in p.bindings.taken_nodes(key)}
     candidates = (
         [accounts[preassigned]] if preassigned else [a for i, a in accounts.items() if i not in taken]
     )
+    unmounted = {a.id for a in candidates if first.lacks_share(a.node)} if first.shared_paths else set()
+    candidates = [account for account in candidates if account.id not in unmounted]
     pipeline = Pipeline(group[0])
     replaced = replaced_on_nodes(p.view, group)
     tree = Branch(group[0], candidates, spread_labels(group[0]), replaced)
@@ -234,14 +240,25 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
             # A task before it has just claimed the volume, which has the waiting tasks planned again.
             continue
         reservation = (yield from tree.take(task, pipeline)) or _in_place(p.view, task, p.node_set)
+        if reservation is not None and reservation.account.id in unmounted:
+            reservation.account.release(reservation)
+            reservation = None
         if reservation is not None:
             yield _reserve(p, reservation, binding)
+        elif unmounted:
+            hostnames = sorted(map(p.view.hostname, unmounted))
+            reason = _without_share(first, hostnames[0] if len(hostnames) == 1 else "every other node")
+            yield from _set_pending_reason(p, task, (f"{pipeline.explain()[0]}; {reason}", VOLUME))
         elif taken and not candidates:
             yield from _set_pending_reason(
                 p, task, ("no suitable node (each has the volume of another replica)", VOLUME)
             )
         else:
             yield from _set_pending_reason(p, task, pipeline.explain())
+
+
+def _without_share(binding: Binding, who: str) -> str:
+    return f"{who} has not mounted the shared file system with {', '.join(binding.shared_paths)}"
 
 
 def _set_pending_reason(p: _Pass, task: pb.Task, why: tuple[str, str]) -> Iterator[Edit]:
@@ -278,12 +295,13 @@ def _assign(
         # The node may not fit any more. Its change has the waiting tasks planned again.
         return
     # A claim that was made since the plan counts too.
-    if not claim_all(tx, sorted({*volumes, *claimed_keys(tx.view, task)}), node):
+    if not claim_all(tx, sorted({*volumes, *claimed_keys(tx.view, task)}), node, task):
         return
     with tx.edit(task) as changed:
         changed.node_id = node.id
         changed.left_volumes_on = left_volumes_on
         changed.unnamed_volumes.extend(reservation.task.unnamed_volumes)
+        changed.shared_paths.extend(path for path in written_paths(task) if is_shared(node, path))
         changed.takes_place_of = takes_place_of
         changed.assigned_generic_resources.extend(reservation.usage.generic)
         changed.status.state = pb.TASK_STATE_ASSIGNED

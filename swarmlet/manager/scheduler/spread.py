@@ -67,6 +67,7 @@ class Branch:
             yield from child.grow(pipeline, now)
         for number, account in enumerate(self._accounts, start=1):
             failures = account.recent_failures(self._task, now)
+            failures += FAILURES_MAX if self._service_id in account.avoided_by else 0
             self._heap.append((self._rank(account, failures if failures >= FAILURES_MAX else 0), account))
             if number % NODES_AT_A_TIME == 0:
                 yield

@@ -1,23 +1,24 @@
-"""Finds the tasks of a plan that would get no node, by running the scheduler on a copy of the state.
+"""Runs the real scheduler on a copy of the state, to find the tasks of a plan that would get no node.
 
-Nothing is committed. It works in small steps, on any manager.
+`manager.losses` uses the same trial to find where tasks would go. Nothing is committed. It works in small
+steps, on any manager.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
-from itertools import count
+from itertools import chain, count
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import is_desired, is_terminal
-from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX
+from swarmlet.api.taskstate import is_desired, is_occupying, is_terminal
+from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX, Controller, Key
 from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeInfo
+from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY
 from swarmlet.stack.tasks import Slot, slot_of, slots_of, task_changes
@@ -39,41 +40,157 @@ async def try_placement(
     tables = (view.clusters, view.nodes, view.networks, view.services, view.volume_claims, view.tasks)
     # Stored objects never change, so this list stays consistent.
     objects: list[StoredObject] = [value for table in tables for value in table]
-    trial = _Trial(request, now)
-    clock = asyncio.get_running_loop().time
-    paused_at = clock()
-    for _ in trial.run(objects):
-        if clock() - paused_at > PLANNING_SECONDS_MAX:
-            await asyncio.sleep(0)
-            paused_at = clock()
+    trial = _PlacementTrial(request, now)
+    await run_in_slices(trial.run(objects))
     return trial.unplaced
 
 
-class _Trial:
-    def __init__(self, request: pb.PreviewServicesRequest, now: datetime) -> None:
-        self._request = request
+async def run_in_slices(steps: Iterable[None]) -> None:
+    """Takes all steps, and lets other work of the event loop run in between."""
+    clock = asyncio.get_running_loop().time
+    paused_at = clock()
+    for _ in steps:
+        if clock() - paused_at > PLANNING_SECONDS_MAX:
+            await asyncio.sleep(0)
+            paused_at = clock()
+
+
+class Trial:
+    """A state of its own, which controllers change at once. Methods that yield do so where it may pause."""
+
+    def __init__(self, now: datetime) -> None:
+        self.view = Tables()
+        self.node_set = NodeSet()
         self._now = now
-        self._view = Tables()
-        self._scheduler = Scheduler()
+        self._scheduler = Scheduler(self.node_set)
         self._ids = (f"trial{number:06}" for number in count())
-        self._tasks_left = TASKS_MAX
         self._predecessors: dict[str, str] = {}
         """By the id of a new task, that of the one that it replaces."""
+
+    def put_service(self, spec: pb.ServiceSpec) -> pb.Service:
+        """Gives the spec to the service of its name, or to a new one."""
+        current = self.view.services.by_name(spec.name)
+        service = pb.Service(id=next(self._ids) if current is None else current.id, spec=spec)
+        service.spec_version.index = 1 if current is None else current.spec_version.index + 1
+        self.view.services.put(service)
+        return service
+
+    def add_task(self, service: pb.Service, slot: Slot) -> str:
+        """Returns the id of a new task in a slot that has none."""
+        task = self._task(service, slot)
+        self.view.tasks.put(task)
+        return task.id
+
+    def replace_task(self, service: pb.Service, old: pb.Task, order: pb.UpdateOrder.ValueType) -> str:
+        """Returns the id of a task that replaces `old`, as in an update with that order."""
+        task = self._task(service, slot_of(old))
+        if not is_occupying(old):
+            self.end_task(old.id)
+        else:
+            self._predecessors[task.id] = old.id
+            task.desired_state = pb.TASK_STATE_READY
+            if order == pb.UPDATE_ORDER_STOP_FIRST:
+                task.takes_place_of = old.id
+        self.view.tasks.put(task)
+        return task.id
+
+    def end_task(self, task_id: str) -> None:
+        task = pb.Task()
+        task.CopyFrom(self.view.tasks.get(task_id) or task)
+        task.desired_state = task.status.state = pb.TASK_STATE_SHUTDOWN
+        self._put(task)
+
+    def reconcile(self, controller: Controller, keys: Iterable[Key]) -> Iterator[None]:
+        """Carries out the controller's plans for these keys, and for those that the plans name."""
+        left = list(keys)
+        seen = set(left)
+        for key in left:
+            plan = controller.plan(self.view, key, self._now)
+            for edit in chain(plan.edits, plan.gradual):
+                if edit is not None:
+                    transaction = Transaction(self.view, lambda: next(self._ids))
+                    edit(transaction)
+                    self._apply(transaction)
+                yield
+            others = [other for other in dict.fromkeys(plan.others) if other not in seen]
+            left += others
+            seen.update(others)
+            yield
+
+    def schedule(self) -> Iterator[None]:
+        """Runs the scheduler until a pass places nothing.
+
+        A task that has a node ends its predecessor, which may make room for others.
+        """
+        tasks = self.view.tasks
+        for _ in range(PASSES_MAX):
+            waiting_before = tasks.count("state", pb.TASK_STATE_PENDING)
+            yield from self.reconcile(self._scheduler, [KEY])
+            waiting = {task.id for task in tasks.find("state", pb.TASK_STATE_PENDING)}
+            if len(waiting) == waiting_before:
+                return
+            for task_id in [task_id for task_id in self._predecessors if task_id not in waiting]:
+                self.end_task(self._predecessors.pop(task_id))
+                yield
+
+    def _apply(self, transaction: Transaction) -> None:
+        for change in transaction.changes:
+            value = unwrap(change.object)
+            if change.kind == pb.CHANGE_KIND_DELETE:
+                self.view.table_for(value).remove(value.id)
+            else:
+                self._put(value)
+
+    def _put(self, value: StoredObject) -> None:
+        # The scheduler tells by the version whether a task has changed.
+        value.version.index += 1
+        self.view.table_for(value).put(value)
+
+    def _task(self, service: pb.Service, slot: Slot) -> pb.Task:
+        """Returns a task as the allocator hands it to the scheduler, but without addresses."""
+        task = model_task(service, slot)
+        task.id = next(self._ids)
+        task.created_at.FromDatetime(self._now - INVENTORY_DELAY)
+        for attachment in service.spec.task_template.networks:
+            if (network := self.view.networks.get(attachment.target)) is not None:
+                task.networks_attachments.add(network=network)
+        return task
+
+
+def model_task(service: pb.Service, slot: Slot) -> pb.Task:
+    """Returns a pending task of the service, without an id."""
+    spec = service.spec
+    return pb.Task(
+        service_id=service.id,
+        service_name=spec.name,
+        service_labels=spec.labels,
+        slot=slot[0],
+        node_id=slot[1],
+        spec=spec.task_template,
+        spec_version=service.spec_version,
+        endpoint=pb.Endpoint(spec=spec.endpoint_spec, ports=spec.endpoint_spec.ports),
+        desired_state=pb.TASK_STATE_RUNNING,
+        status=pb.TaskStatus(state=pb.TASK_STATE_PENDING),
+    )
+
+
+class _PlacementTrial(Trial):
+    def __init__(self, request: pb.PreviewServicesRequest, now: datetime) -> None:
+        super().__init__(now)
+        self._request = request
+        self._tasks_left = TASKS_MAX
         self.unplaced: dict[str, list[pb.UnplacedTasks]] = {}
 
     def run(self, objects: list[StoredObject]) -> Iterator[None]:
         yield from self._copy(objects)
-        specs = self._request.specs
         # Scheduled jobs run later, beside all the rest.
         for is_scheduled in (False, True):
-            services = []
+            specs = [s for s in self._request.specs if (schedule_of(s.mode) is not None) == is_scheduled]
             for spec in specs:
-                if (schedule_of(spec.mode) is not None) == is_scheduled:
-                    services.append(self._service(spec))
-                    yield from self._change(services[-1])
-            yield from self._schedule()
-            for service in services:
-                if service.spec.name in self.unplaced:
+                yield from self._change(spec)
+            yield from self.schedule()
+            for spec in specs:
+                if spec.name in self.unplaced and (service := self.view.services.by_name(spec.name)):
                     yield from self._report(service)
 
     def _copy(self, objects: list[StoredObject]) -> Iterator[None]:
@@ -85,23 +202,17 @@ class _Trial:
                 value.service_id not in removed
                 and (value.service_name in names or not is_terminal(value.status.state))
             ):
-                self._view.table_for(value).put(value)
+                self.view.table_for(value).put(value)
             yield
         for spec in self._request.networks:
-            self._view.networks.put(pb.Network(id=spec.name, spec=spec))
+            self.view.networks.put(pb.Network(id=spec.name, spec=spec))
 
-    def _service(self, spec: pb.ServiceSpec) -> pb.Service:
-        current = self._view.services.by_name(spec.name)
-        service = pb.Service(id=next(self._ids) if current is None else current.id, spec=spec)
-        service.spec_version.index = 1 if current is None else current.spec_version.index + 1
-        return service
-
-    def _change(self, service: pb.Service) -> Iterator[None]:
+    def _change(self, spec: pb.ServiceSpec) -> Iterator[None]:
         """Stores the service, and gives it its new tasks as if all were updated at once."""
-        view, spec = self._view, service.spec
-        current = view.services.get(service.id)
+        view = self.view
+        current = view.services.by_name(spec.name)
         nodes = {node.id: node for node in view.nodes}
-        tasks = view.tasks.find("service", service.id)
+        tasks = [] if current is None else view.tasks.find("service", current.id)
         changes = task_changes(None if current is None else current.spec, spec, tasks, nodes)
         if schedule_of(spec.mode) is not None:
             changes.removed, changes.created = list(filter(is_desired, tasks)), slots_of(spec, nodes.values())
@@ -109,83 +220,25 @@ class _Trial:
             return
         self._tasks_left -= number
         self.unplaced[spec.name] = []
-        view.services.put(service)
+        service = self.put_service(spec)
         for task in changes.removed:
-            self._end(task.id)
+            self.end_task(task.id)
             yield
         for slot in changes.created:
-            view.tasks.put(self._task(service, slot))
+            self.add_task(service, slot)
             yield
         for old in changes.replaced:
-            task = self._task(service, slot_of(old))
-            if old.status.state < pb.TASK_STATE_ASSIGNED:
-                self._end(old.id)
-            else:
-                self._predecessors[task.id] = old.id
-                task.desired_state = pb.TASK_STATE_READY
-                if spec.update_config.order == pb.UPDATE_ORDER_STOP_FIRST:
-                    task.takes_place_of = old.id
-            view.tasks.put(task)
+            self.replace_task(service, old, spec.update_config.order)
             yield
 
-    def _task(self, service: pb.Service, slot: Slot) -> pb.Task:
-        """Returns a task as the allocator hands it to the scheduler, but without addresses."""
-        spec = service.spec
-        task = pb.Task(
-            id=next(self._ids),
-            service_id=service.id,
-            service_name=spec.name,
-            service_labels=spec.labels,
-            slot=slot[0],
-            node_id=slot[1],
-            spec=spec.task_template,
-            spec_version=service.spec_version,
-            endpoint=pb.Endpoint(spec=spec.endpoint_spec, ports=spec.endpoint_spec.ports),
-            desired_state=pb.TASK_STATE_RUNNING,
-            status=pb.TaskStatus(state=pb.TASK_STATE_PENDING),
-        )
-        task.created_at.FromDatetime(self._now - INVENTORY_DELAY)
-        for attachment in spec.task_template.networks:
-            if (network := self._view.networks.get(attachment.target)) is not None:
-                task.networks_attachments.add(network=network)
-        return task
-
-    def _end(self, task_id: str) -> None:
-        task = pb.Task()
-        task.CopyFrom(self._view.tasks.get(task_id) or task)
-        task.desired_state = task.status.state = pb.TASK_STATE_SHUTDOWN
-        self._view.tasks.put(task)
-
-    def _schedule(self) -> Iterator[None]:
-        """Runs the scheduler in passes.
-
-        A task that has a node ends its predecessor, which may make room for others.
-        """
-        view = self._view
-        for _ in range(PASSES_MAX):
-            for edit in self._scheduler.plan(view, KEY, self._now).gradual:
-                if edit is not None:
-                    transaction = Transaction(view, lambda: next(self._ids))
-                    edit(transaction)
-                    for value in (unwrap(change.object) for change in transaction.changes):
-                        view.table_for(value).put(value)
-                yield
-            waiting = {task.id for task in view.tasks.find("state", pb.TASK_STATE_PENDING)}
-            placed = [task_id for task_id in self._predecessors if task_id not in waiting]
-            if not placed:
-                return
-            for task_id in placed:
-                self._end(self._predecessors.pop(task_id))
-                yield
-
     def _report(self, service: pb.Service) -> Iterator[None]:
-        tasks = list(filter(is_desired, self._view.tasks.find("service", service.id)))
+        tasks = list(filter(is_desired, self.view.tasks.find("service", service.id)))
         reasons = Counter(t.status.err for t in tasks if t.status.state == pb.TASK_STATE_PENDING)
         found = self.unplaced[service.spec.name]
         found += (pb.UnplacedTasks(tasks=n, reason=reason) for reason, n in reasons.most_common() if reason)
-        if is_global(service.spec.mode) and not slots_of(service.spec, self._view.nodes) and not tasks:
+        if is_global(service.spec.mode) and not slots_of(service.spec, self.view.nodes) and not tasks:
             pipeline = Pipeline(self._task(service, (0, "")))
-            for node in self._view.nodes:
+            for node in self.view.nodes:
                 pipeline.passes(NodeInfo(node, ()))
                 yield
             found.append(pb.UnplacedTasks(reason=pipeline.explain()[0]))

@@ -1,4 +1,4 @@
-"""The node that a task's volumes bind it to: where they are claimed, or else where they already exist.
+"""The node that a task's volumes and paths bind it to: where they are claimed, or else already exist.
 
 If that is not certain, the task waits and says why: on an empty volume it would answer with wrong data.
 """
@@ -10,18 +10,23 @@ from datetime import timedelta
 from functools import cached_property
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_occupying
+from swarmlet.api.features import PATH_CLAIMS_LEVEL
+from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import (
     SHARED,
     VolumeKey,
+    describe_claimed,
     describe_mark,
     expected_node_id,
     is_moving,
+    is_path,
     volume_argument,
 )
+from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
@@ -34,7 +39,9 @@ from swarmlet.store.volumes import (
     is_superseded,
     marks_of,
     placement_of,
+    record_uses,
     users_of,
+    way_off_node,
     without_former,
     write_claim,
 )
@@ -61,6 +68,13 @@ class Binding:
     """The node of a claim that was released, or of the other users of a project's folder."""
     problem: str = ""
     """Why the task can go to no node."""
+    shared_paths: list[str] = field(default_factory=list)
+    """Its data on a shared file system. It may go to any node that has all of these mounted."""
+    key: VolumeKey | None = None
+    """What binds it to `node_id`."""
+
+    def lacks_share(self, node: pb.Node) -> bool:
+        return not all(is_shared(node, path) for path in self.shared_paths)
 
 
 class _Undecided(Exception):
@@ -102,6 +116,7 @@ class Bindings:
             if not binding.preferred_id and not (task.node_id or has_replicas(self._view, task)):
                 binding.preferred_id = next(filter(None, map(self._placed.get, folders)), "")
         binding.folders = folders
+        binding.shared_paths = self._shared_paths(task)
         return binding
 
     def plan(self, binding: Binding, node_id: str) -> None:
@@ -116,10 +131,18 @@ class Bindings:
         nodes.update(self._planned.get(key.name, {}))
         return {node_id for replica, node_id in nodes.items() if replica != key.replica}
 
+    def _shared_paths(self, task: pb.Task) -> list[str]:
+        placement = placement_of(self._view, task)
+        if not (task.slot and placement.pin_volumes) or self._view.feature_level < PATH_CLAIMS_LEVEL:
+            return []
+        paths = written_paths(task)
+        return [path for path in paths if locate_path(self._view, task, path, placement).is_shared]
+
     def _bind(self, binding: Binding, key: VolumeKey, claim: pb.VolumeClaim | None, task: pb.Task) -> None:
         if claim is not None and is_moving(claim):
             target = self._view.hostname(claim.move.target_node_id)
             raise _Undecided(f"waits while its volume {key.name} is moved to {target}")
+        unclaimed_id = self._locate_path(binding, key, task) if is_path(key.name) else ""
         if claim is not None:
             node_id, hostname = claim.spec.node_id, claim.spec.hostname
             node = self._view.nodes.get(node_id)
@@ -131,23 +154,44 @@ class Bindings:
             released_id = released.spec.node_id if released is not None else ""
             if released_id not in self.taken_nodes(key):
                 binding.preferred_id = binding.preferred_id or released_id
-            node_id = self._planned.get(key.name, {}).get(key.replica) or self._find(key, task, released_id)
+            node_id = unclaimed_id or self._planned.get(key.name, {}).get(key.replica, "")
+            if not node_id and not is_path(key.name):
+                node_id = self._find(key, task, released_id)
             hostname = self._view.hostname(node_id)
         if not node_id or node_id == binding.node_id:
             return
         # A volume on a node that is not in the swarm cannot be moved, so the task says that first.
         if binding.node_id and self._view.nodes.get(binding.node_id) is None:
             return
-        if binding.node_id and self._view.nodes.get(node_id) is not None:
-            raise _Undecided(
-                f"{binding.waiting}, but its volume {key.name} is on {hostname}: "
-                'bring them together with "swarmlet volume move"'
-            )
-        binding.node_id, binding.waiting = node_id, f"waits for {hostname}, which has its volume {key.name}"
+        if binding.key is not None and self._view.nodes.get(node_id) is not None:
+            raise _Undecided(_apart(self._view, (binding.key, binding.node_id), (key, node_id)))
+        binding.key = key
+        binding.node_id = node_id
+        binding.waiting = f"waits for {hostname}, which has its {describe_claimed(key.name)}"
         if node_id == expected_node_id(hostname):
             binding.absence = "it has not joined yet"
         elif self._view.nodes.get(node_id) is None:
             binding.absence += _after_removal(self._view, key, hostname)
+
+    def _locate_path(self, binding: Binding, key: VolumeKey, task: pb.Task) -> str:
+        """Returns the node where the slot has data in a path without a claim; empty if there is none."""
+        view = self._view
+        location = locate_path(view, task, key.name, placement_of(view, task))
+        if len(location.claims) > 1:
+            hostnames = ", ".join(sorted(claim.spec.hostname for claim in location.claims)[:_NAMES_MAX])
+            raise _Undecided(
+                f"other services have data in its path {key.name} on several nodes ({hostnames}): "
+                "choose one with a constraint, such as node.hostname==NODE"
+            )
+        if not location.claims:
+            if len(view.volume_claims) >= CLAIMS_MAX:
+                raise _Undecided(f"cannot claim its path {key.name}: there are {CLAIMS_MAX} claims already")
+            # Services that only read the path may have started first.
+            readers = (each for each in view.tasks.find("local_volume", key.name) if is_desired_up(each))
+            nodes = {each.node_id for each in readers if key.name not in written_paths(each)}
+            nodes -= {"", *self.taken_nodes(key)}
+            binding.preferred_id = binding.preferred_id or min(nodes, default="")
+        return location.node_id
 
     def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
         """Returns the result of `_locate`, cached for all tasks of a service that share the volume."""
@@ -205,7 +249,7 @@ class Bindings:
         ]
 
 
-def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node) -> bool:
+def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node, task: pb.Task) -> bool:
     """Claims the volumes for the node; False, with nothing written, if one is not there by now."""
     claims = (tx.get(pb.VolumeClaim, key.claim_id) for key in keys)
     if any(
@@ -214,19 +258,44 @@ def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node) -> bool:
         return False
     for key in keys:
         write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)
+        record_uses(tx, key, task)
     return True
+
+
+def _apart(view: Tables, one: tuple[VolumeKey, str], other: tuple[VolumeKey, str]) -> str:
+    """Why a task cannot run whose data is on two nodes, and what the user can do. Each is with its node's id.
+
+    That is the usual state after a host was lost and the first of two volumes was restored.
+    """
+
+    def is_down(node_id: str) -> bool:
+        return (view.nodes.get(node_id) or pb.Node()).status.state == pb.NODE_STATE_DOWN
+
+    (stays, home_id), (key, node_id) = (other, one) if is_down(one[1]) else (one, other)
+    home, away = view.hostname(home_id), view.hostname(node_id)
+    text = (
+        f"its {describe_claimed(stays.name)} is on {home}, but its {describe_claimed(key.name)} is on {away}"
+    )
+    way = way_off_node(view, key, node_id, home)
+    if not is_down(node_id):
+        return f"{text}: {way}"
+    release = f'"swarmlet volume release {volume_argument(key)}" starts without it'
+    return f"{text}, which is down: {way}; or {release}"
 
 
 def _after_removal(view: Tables, key: VolumeKey, hostname: str) -> str:
     """What is left to a task whose volume was on a node that has been removed."""
+    is_apart = any(claim.spec.replica != SHARED for claim in view.volume_claims.find("name", key.name))
+    arguments = f"--replica {key.replica} {key.name}" if is_apart else key.name
+    release = f'"swarmlet volume release {arguments}" starts without the data'
+    if is_path(key.name):
+        return f"; {way_off_node(view, key, '', 'NODE')}; or {release}"
     namesakes = view.nodes.find("hostname", hostname)
     is_empty = namesakes and not any(key.name in node.description.volumes.names for node in namesakes)
     text = f", and the new {hostname} lacks the volume" if is_empty else ""
     if (view.cluster() or pb.Cluster()).spec.backup.repository:
         text += '; "swarmlet volume restore" or "swarm restore" brings its backup'
-    is_apart = any(claim.spec.replica != SHARED for claim in view.volume_claims.find("name", key.name))
-    arguments = f"--replica {key.replica} {key.name}" if is_apart else key.name
-    return f'{text}; "swarmlet volume release {arguments}" starts without the data'
+    return f"{text}; {release}"
 
 
 def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:

@@ -193,7 +193,7 @@ def test_volumes_on_different_nodes_keep_a_task_waiting(cluster):
 
     start(cluster, a_user("db", "data", "logs"))
 
-    assert "its volume data, but its volume logs is on b" in why(cluster)
+    assert "its volume data is on a, but its volume logs is on b" in why(cluster)
 
 
 def test_pinning_the_swarm_claims_the_volumes_of_running_tasks_without_replacing_them(cluster):

@@ -12,6 +12,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.convert import Stack
 from swarmlet.control.control import Control
 from swarmlet.control.frontend import send_request
+from swarmlet.manager.losses import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.plan import Plan, make_plan
@@ -37,6 +38,7 @@ class Swarm(Cluster):
             report_source=FakeReports(),
             agents=FakeAgents(),
             try_placement=try_placement,
+            find_losses=find_losses,
         )
         self.call = partial(send_request, self.control)
         self.run(1)

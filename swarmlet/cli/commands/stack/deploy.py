@@ -33,6 +33,7 @@ from swarmlet.stack.rollback import plan_rollback
 from swarmlet.stack.state import State, read_state
 
 RESOLUTIONS = ("always", "changed", "never")
+_AWAITED = re.compile(r"has its (?:volume|path) ([\w./-]+)")
 _LAST_LINES, _LOGS_SECONDS = 10, 5
 
 
@@ -108,7 +109,7 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
     version = next((s.spec_version.index for s in state.services.values() if s.id == service_id), 0)
     with suppress(CliError):
         tasks = client.find(pb.Task, pb.Filter(key="service", values=[service_id]))
-        for name in sorted({n for t in tasks for n in re.findall(r"has its volume ([\w.-]+)", t.status.err)}):
+        for name in sorted({name for task in tasks for name in _AWAITED.findall(task.status.err)}):
             yield f"`swarmlet volume release {name}` gives that data up; a cache needs pin_volumes: false"
         failed = [t for t in tasks if t.status.state == pb.TASK_STATE_FAILED and not t.one_off]
         task = max(failed, key=lambda t: t.created_at.ToNanoseconds(), default=None)

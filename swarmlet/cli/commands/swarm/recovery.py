@@ -31,7 +31,8 @@ from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
 from swarmlet.cli.wait.stalled import not_running
 from swarmlet.rules.backups.databases import dump_command
-from swarmlet.rules.volumes import SHARED, is_moving, volume_argument, volume_names, written_volumes
+from swarmlet.rules.storage import claimable_names
+from swarmlet.rules.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0
@@ -195,6 +196,13 @@ def _restore_volumes(
         if (spec.name, spec.replica) in skipped:
             continue
         volume = volume_argument(spec)
+        if is_path(spec.name):
+            missing.append(
+                f"path {spec.name} of a node is in no backup. Put a copy on a node, and run "
+                f'"swarmlet volume claim --force {volume} NODE". To start its services without it: '
+                f'"swarmlet volume release {volume}"'
+            )
+            continue
         try:
             result = restore_volume(client, _request(spec, at))
             skipped |= {(name, SHARED) for name in result.volumes if name != spec.name}
@@ -249,7 +257,7 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
             f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, _, task in stalled
         ]
         lack_volumes = all(
-            task is not None and task.status.err != TASKS_HELD and lost.intersection(volume_names(task))
+            task is not None and task.status.err != TASKS_HELD and lost.intersection(claimable_names(task))
             for name, _, task in stalled
             if name not in cannot_start
         )

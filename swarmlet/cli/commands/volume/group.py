@@ -55,7 +55,7 @@ volume.add_command(restore)
 @BoolFlag.option("-q", "--quiet", help="Only display volume names")
 @click.pass_obj
 def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
-    """List volumes: each node's copy of a name is a row"""
+    """List volumes and pinned paths: each node's copy of a name is a row"""
     client = options.connect()
     volumes = client.find(pb.Volume, *filters_of(filters))
     if quiet:
@@ -174,7 +174,8 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
 def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
     """Remove one or more volumes, with their data and their claims
 
-    Also removes the containers of ended tasks that used the volume, and so their logs.
+    Also removes the containers of ended tasks that used the volume, and so their logs. Of a node's path,
+    only the claim is removed: its files stay.
     """
     client = options.connect()
 
@@ -191,7 +192,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
 )
 @click.pass_obj
 def claim(options: GlobalOptions, args: tuple[str, ...], replica: int | None, force: bool) -> None:
-    """Choose the node whose copy of a volume the services use"""
+    """Choose the node whose copy of a volume or path the services use"""
     client = options.connect()
     request = pb.ClaimVolumeRequest(name=args[0], node=args[1], replica=replica or 0, force=force)
     warn(client.write(client.control.ClaimVolume, request).warnings, "WARNING: ")
@@ -202,7 +203,7 @@ def claim(options: GlobalOptions, args: tuple[str, ...], replica: int | None, fo
 @replica_flag
 @click.pass_obj
 def release(options: GlobalOptions, args: tuple[str, ...], replica: int | None) -> None:
-    """Let the tasks of a volume start on another node, without its data
+    """Let the tasks of a volume or path start on another node, without its data
 
     If another node has a copy, pinned tasks wait until you choose a node with "volume claim".
     """

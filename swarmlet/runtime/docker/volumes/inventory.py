@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from copy import deepcopy
@@ -21,7 +22,15 @@ from swarmlet.api.networks import CONFIG_ONLY_DRIVER
 from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.rules.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
-from swarmlet.runtime.docker.volumes.volume_files import is_pinned, read_mark, read_record
+from swarmlet.runtime.docker.volumes.mount_table import read_mounts
+from swarmlet.runtime.docker.volumes.volume_files import (
+    IMPORT_LABEL,
+    has_entries,
+    is_pinned,
+    is_readable,
+    read_mark,
+    read_record,
+)
 from swarmlet.runtime.folder_files import Folder
 
 NAMES_BYTES_MAX = 32 << 10
@@ -30,6 +39,7 @@ FOLDERS_MAX = 200
 """Further ones count as written."""
 _FIRST_LIST_TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 1.0
+_EVENTS = ["create", "destroy", "unmount"]
 
 _log = structlog.get_logger(__name__)
 
@@ -50,7 +60,10 @@ class Inventory:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_listed.wait(), _FIRST_LIST_TIMEOUT_SECONDS)
             self._is_listed.set()
-        return self._current
+        # No event of the engine tells of mounts.
+        inventory = await asyncio.to_thread(read_mounts)
+        inventory.MergeFrom(self._current)
+        return inventory
 
     async def refresh(self) -> None:
         """Lists the volumes again, also for changes without an engine event. Raises SwarmletError."""
@@ -85,9 +98,14 @@ class Inventory:
             is_folder = FOLDER_LABEL in (volume.get("Labels") or {}) and volume["Name"] in inventory.names
             if is_folder and len(inventory.folders) < FOLDERS_MAX:
                 inventory.folders.append(self.folder(Path(volume["Mountpoint"])).report(volume["Name"]))
+        _add_origins(inventory, volumes)
         return inventory
 
-    def _is_reported(self, name: str) -> bool:
+    def _is_news(self, event: Json) -> bool:
+        name = event["Actor"]["ID"]
+        if event.get("Action") == "unmount":
+            # The container that has ended may have filled it.
+            return name in self._current.empty
         return not ANONYMOUS.fullmatch(name) or name in self._current.names
 
     async def follow(self, changed: Callable[[], None], connected: Callable[[], Awaitable[None]]) -> None:
@@ -99,13 +117,13 @@ class Inventory:
         self._is_listed, self._changed = asyncio.Event(), changed
         while True:
             try:
-                events = self._engine.events({"type": ["volume", "network"], "event": ["create", "destroy"]})
+                events = self._engine.events({"type": ["volume", "network"], "event": _EVENTS})
                 async with aclosing(events):
                     async for event in events:
                         if event is not None and event.get("Type") == "network":
                             if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
                                 changed()
-                        elif event is None or self._is_reported(event["Actor"]["ID"]):
+                        elif event is None or self._is_news(event):
                             await self.refresh()
                         if event is None:
                             await connected()
@@ -140,6 +158,20 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
             inventory.superseded.append(mark)
     inventory.is_complete = True
     return inventory
+
+
+def _add_origins(inventory: pb.VolumeInventory, volumes: list[Json]) -> None:
+    """Adds which of the inventory's volumes were imported, and which have no file. Blocks."""
+    names = set(inventory.names)
+    for volume in sorted((each for each in volumes if each["Name"] in names), key=lambda each: each["Name"]):
+        imported = (volume.get("Labels") or {}).get(IMPORT_LABEL, "")
+        if re.fullmatch(r"[0-9]{1,19}", imported):
+            inventory.imported.add(name=volume["Name"]).at.FromNanoseconds(int(imported))
+        # With options, the directory is only a mount point.
+        with suppress(OSError):
+            is_known = not volume.get("Options") and volume.get("Mountpoint") and is_readable(volume)
+            if is_known and not has_entries(Path(volume["Mountpoint"])):
+                inventory.empty.append(volume["Name"])
 
 
 def _unnamed(volumes: list[Json]) -> pb.VolumeInventory:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shutil
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
@@ -18,13 +19,15 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmletError, Unavailable
+from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.volumes import volume_files
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
-from swarmlet.runtime.docker.volumes.volume_files import MOVE_LABEL
+from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL
+from swarmlet.runtime.folder_files import RECORD
 from swarmlet.util.task_set import run_to_completion
 
 STAGING_LABEL = "io.swarmlet.staging"
@@ -164,7 +167,14 @@ class Transfers:
         async with self._publishing:
             if not await self._check_is_new(call):
                 await self._engine.call_long(APIClient.remove_volume, call.name)
-            labels = {**call.receive.labels, **({MOVE_LABEL: call.move_id} if call.move_id else {})}
+            labels = dict(call.receive.labels)
+            if call.move_id:
+                labels[MOVE_LABEL] = call.move_id
+            else:
+                labels[IMPORT_LABEL] = str(time.time_ns())
+                if await asyncio.to_thread((directory / RECORD).is_file):
+                    # The copy of a project's folder goes on getting the project's files.
+                    labels[FOLDER_LABEL] = ""
             target = _directory(await self._engine.call(APIClient.create_volume, call.name, labels=labels))
             try:
                 # Fails if a container has begun to use the name, and has written anything.

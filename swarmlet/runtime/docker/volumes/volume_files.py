@@ -19,6 +19,8 @@ from swarmlet.util.files import replace_file, sync_directory
 
 MOVE_LABEL = "io.swarmlet.move"
 """On a volume that a move made; the move's id."""
+IMPORT_LABEL = "io.swarmlet.imported"
+"""On a volume that an import made; when, in nanoseconds since 1970. It moves with the volume."""
 _RECORD = "swarmlet-owner.json"
 _MARK = "swarmlet-superseded.json"
 _INSTALLING = "swarmlet-installing"

@@ -6,13 +6,15 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.wire import TOO_OLD
-from swarmlet.control.frontend import send_request
+from swarmlet.dashboard.stacks import cluster_of
+from swarmlet.manager.losses import losses_in_steps
+from swarmlet.rules.losses import describe_loss
 from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses
 from swarmlet.stack.rollback import rollback_target
-from swarmlet.store.losses import loss_warnings
-from tests.builders import a_cluster, a_config, a_node, a_service, a_task, make_store
+from tests.builders import NOW, a_cluster, a_config, a_node, a_service, a_task, make_store
 from tests.unit.control.fakes import make_desk
 
 UNNAMED = "a" * 64
@@ -20,6 +22,11 @@ VOLUME = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
 FOLDER = pb.Mount(
     type=pb.MOUNT_TYPE_VOLUME, source="data", target="/app", volume_options={"labels": {FOLDER_LABEL: ""}}
 )
+
+
+def loss_warnings(view, **change):
+    steps = losses_in_steps(view, pb.PreviewLossesRequest(**change), NOW)
+    return list(dict.fromkeys(describe_loss(loss) for loss in steps if loss is not None))
 
 
 def path(source, **fields):
@@ -36,11 +43,15 @@ def with_mounts(name, *mounts, replicas=1, **placement):
 
 def objects_of(service, *, unnamed=(), **inventory):
     """The service runs on the first of two nodes."""
-    home, task = a_node("one", id="one"), a_task(service, node_id="one")
+    home, task = a_node("one", id="one"), a_task(service, node_id="one", running_since={"seconds": 1})
     home.description.volumes.MergeFrom(pb.VolumeInventory(**inventory))
     for target in unnamed:
         task.status.container_status.unnamed_volumes.add(name=UNNAMED, target=target)
-    return home, a_node("two"), service, task
+    other = a_node("two", id="two")
+    for node in (home, other):
+        node.description.feature_level = FEATURE_LEVEL
+        node.description.volumes.keeps_folders = True
+    return home, other, service, task
 
 
 def of_drain(service, *others, **state):
@@ -111,18 +122,18 @@ def test_dropping_the_constraint_that_holds_a_path_is_said():
 
     (warning,) = loss_warnings(view, specs=[with_mounts("db", path("/srv/db")).spec])
 
-    assert "nothing holds service db to its data in the node's path /srv/db" in warning
+    assert "nothing holds service db to its path /srv/db" in warning
 
 
 async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself():
     control = make_desk(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
 
-    async def older(operation, **fields):
-        if operation == "preview_losses":
-            raise FailedPrecondition(TOO_OLD)
-        return await send_request(control, operation, **fields)
+    async def too_old(request):
+        raise FailedPrecondition(TOO_OLD)
 
-    (loss,) = await read_losses(older, removed_node_ids=["one"])
+    control.preview_losses = too_old
+
+    (loss,) = await read_losses(cluster_of(control), removed_node_ids=["one"])
 
     assert (loss.kind, loss.service) == (pb.LOSS_KIND_LEFT_BEHIND, "db")
 

@@ -1,0 +1,62 @@
+"""What a change would lose: the one answer for commands, dry runs and the dashboard. It changes nothing.
+
+`slots` says where the data of each slot is now. `outcome` makes the change on a copy of the state, and lets
+the real scheduler place the new tasks. `comparison` reports each slot whose next task lacks its data. No rule
+here predicts where a task goes.
+
+The other modules report what does not depend on that: `leftovers`, `removed_nodes`, `settings` and `writers`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.comparison import compare
+from swarmlet.manager.losses.leftovers import forgotten_data
+from swarmlet.manager.losses.outcome import LossTrial
+from swarmlet.manager.losses.removed_nodes import claims_of_removed, unused_volumes
+from swarmlet.manager.losses.settings import of_settings
+from swarmlet.manager.losses.writers import path_writers, volume_writers
+from swarmlet.manager.scheduler.trial import run_in_slices
+from swarmlet.store.opened_paths import opened_paths
+from swarmlet.store.tables import Tables
+
+
+async def find_losses(view: Tables, request: pb.PreviewLossesRequest, now: datetime) -> list[pb.Loss]:
+    """Returns what the change would lose or put at risk, each once."""
+    found: dict[str, pb.Loss] = {}
+
+    def steps() -> Iterator[None]:
+        for loss in losses_in_steps(view, request, now):
+            if loss is not None:
+                found.setdefault(loss.text, loss)
+            yield
+
+    await run_in_slices(steps())
+    return list(found.values())
+
+
+def losses_in_steps(
+    view: Tables, request: pb.PreviewLossesRequest, now: datetime
+) -> Iterator[pb.Loss | None]:
+    """Yields the losses, some of them repeatedly, and None where the work may pause.
+
+    `view` is only read before the first step, so it may change afterwards.
+    """
+    change = Change(view, request)
+    trial = LossTrial(change, now)
+    yield from [
+        *claims_of_removed(change),
+        *of_settings(change),
+        *volume_writers(change),
+        *forgotten_data(change),
+        *opened_paths(view, request),
+    ]
+    yield from trial.run()
+    for outcome in trial.outcomes:
+        yield from path_writers(trial, outcome)
+        yield from compare(trial, outcome)
+    yield from unused_volumes(trial)

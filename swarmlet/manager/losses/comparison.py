@@ -1,0 +1,333 @@
+"""Compares the data that each slot has with what its next task has in the trial, and words the difference.
+
+A slot keeps its data if the next task mounts the same volume or path, on the same node. It may also go on
+with other data that exists, unless the data that it leaves was put in place later: that covers a copy under
+a new name, and the way back after a start on an empty volume, but not the way back from the copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+
+from swarmlet.api import pb
+from swarmlet.api.features import PATH_CLAIMS_LEVEL
+from swarmlet.api.modes import is_global, is_job
+from swarmlet.api.taskstate import has_run, is_desired, is_running
+from swarmlet.manager.losses.advice import NO_DATA, how_to_copy, how_to_pin, how_to_stop
+from swarmlet.manager.losses.change import is_stopped
+from swarmlet.manager.losses.outcome import LossTrial, Outcome
+from swarmlet.manager.losses.slots import Data, SlotData, filled_at
+from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
+from swarmlet.manager.scheduler.trial import model_task
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import folder_names, writable_copies
+from swarmlet.rules.storage import Storage, claimable_names, is_shared, name_for
+from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path, volume_argument
+from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
+from swarmlet.store.volumes import ignores_claims, way_off_node
+
+
+def compare(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]:
+    """Yields what the service loses, and None where the work may pause."""
+    former = outcome.former
+    if former is None:
+        return
+    if all(ignores_claims(spec.task_template.placement) for spec in (former.spec, outcome.spec)):
+        return
+    comparison = _Comparison(trial, outcome, former.spec)
+    for slot in outcome.slots:
+        yield from comparison.of_slot(slot)
+        yield None
+    if is_global(outcome.spec.mode) and not (is_job(outcome.spec.mode) or comparison.is_cache):
+        yield from comparison.of_global_service()
+
+
+@dataclass
+class _Comparison:
+    trial: LossTrial
+    outcome: Outcome
+    former: pb.ServiceSpec
+
+    def __post_init__(self) -> None:
+        self.view = self.trial.before
+        self.spec = self.outcome.spec
+        self.name = self.spec.name
+        self.placement = self.spec.task_template.placement
+        self.is_cache = ignores_claims(self.placement)
+        self.is_renamed = self.name != self.former.name
+        old, new = (each.task_template.container_spec.mounts for each in (self.former, self.spec))
+        self.has_new_mounts = self.is_renamed or old != new
+
+    def of_slot(self, slot: SlotData) -> Iterator[pb.Loss]:
+        successor = self.trial.successor(self.outcome, slot.slot)
+        # Without a successor now, a later task of a job or a global service still gets the new mounts.
+        task = successor or model_task(pb.Service(spec=self.spec), slot.slot)
+        is_scaled_away = successor is None and self.spec.mode.HasField("replicated")
+        mounts = self._mounts(task)
+        for data in slot.data:
+            if _is_mounted(data, mounts):
+                yield from () if self.is_cache else self._of_node(slot, data, successor)
+            elif data.is_unnamed and data.target not in mounts and not self.is_renamed:
+                yield from () if self.is_cache or successor is None else [self._unnamed_left(data)]
+            elif self.has_new_mounts and not is_scaled_away:
+                yield self._of_other_mount(slot, data, task, mounts)
+        if successor is not None and _node_of(successor) not in ("", slot.task.node_id):
+            yield from () if self.is_cache or not has_run(slot.task) else self._own_copies_left(slot.task)
+
+    def of_global_service(self) -> Iterator[pb.Loss]:
+        """Its slots are nodes, so none moves. But one may begin on a new node in place of one with data.
+
+        Where all nodes run it, or others keep running it, a further node is simply one more member.
+        """
+        outcome = self.outcome
+        filled = [slot for slot in outcome.slots if any(not data.is_unnamed for data in slot.data)]
+        ending = [slot for slot in filled if slot.slot in outcome.ended]
+        staying = [slot for slot in filled if is_desired(slot.task) and slot.slot not in outcome.ended]
+        is_single = len(filled) == 1 and bool(self.former.task_template.placement.constraints)
+        left = ending or (filled if is_single or not staying else [])
+        last = max(left, key=lambda slot: slot.task.running_since.ToNanoseconds(), default=None)
+        new_nodes = sorted(node_id for _, node_id in outcome.successor_ids.keys() - {s.slot for s in filled})
+        for data in (each for each in (last.data if last else ()) if not each.is_unnamed):
+            for node_id in (each for each in new_nodes if not self._shares(data, each)):
+                if self._is_fit_to_go_on(data, data.name, node_id):
+                    yield self._goes_on(data, data.name, node_id)
+                else:
+                    copy = how_to_copy(self.view, data.name, data.node_id, data.name, node_id)
+                    yield self._left_behind(data, f"keep it on {self._host(data)}; or {copy}")
+            if ending and not (staying or new_nodes or data.node_id in self.trial.change.removed_nodes):
+                yield self._stops(data)
+
+    # ---- the same mount
+
+    def _of_node(self, slot: SlotData, data: Data, successor: pb.Task | None) -> Iterator[pb.Loss]:
+        node_id = _node_of(successor) if successor is not None else ""
+        if data.node_id in self.trial.change.removed_nodes:
+            # `removed_nodes` names claimed data, whether or not a service uses it.
+            yield from () if data.key or data.is_shared else [self._of_removed_node(data, node_id)]
+        elif not data.node_id:
+            return
+        elif successor is None:
+            yield from self._of_constraints(data)
+        elif not node_id:
+            yield from self._of_waiting(slot, data, successor)
+        elif node_id == data.node_id or self._shares(data, node_id):
+            yield from self._of_constraints(data)
+        elif self.outcome.is_idle and not is_stopped(self.former):
+            yield self._forgotten(data)
+        elif not self._fits(data.node_id) and self._is_sent_back(data, node_id):
+            yield self._goes_on(data, data.name, node_id)
+        else:
+            yield self._left_behind(data, self._how_to_stay(slot, data, successor))
+
+    def _of_waiting(self, slot: SlotData, data: Data, successor: pb.Task) -> Iterator[pb.Loss]:
+        if self.view.tasks.get(successor.id) is not None or data.is_shared:
+            # It has been waiting before, or does not wait for this node.
+            return
+        if slot.slot in self.outcome.ended or not self._fits(data.node_id):
+            yield self._stops(data)
+        elif successor.status.pending_reason == VOLUME and not self.outcome.is_idle:
+            text = f"the next task of service {self.name} cannot start yet: {successor.status.err}"
+            yield self._loss(pb.LOSS_KIND_WAIT, text)
+
+    def _of_constraints(self, data: Data) -> Iterator[pb.Loss]:
+        """Unclaimed data that a service only finds again while its constraints leave it no other node."""
+        if data.key is None and not self.placement.pin_volumes and is_path(data.name) and not data.is_shared:
+            before = self.former.task_template.placement.constraints
+            others = (node for node in self.view.nodes if node.id != data.node_id)
+            gained = [node for node in others if before and node_matches(self.placement.constraints, node)]
+            if gained and not any(node_matches(before, node) for node in gained):
+                text = f"nothing holds service {self.name} to its {data} any more, if its node is lost"
+                yield self._loss(pb.LOSS_KIND_RISK, text)
+
+    def _of_removed_node(self, data: Data, successor_node_id: str) -> pb.Loss:
+        remedy = way_off_node(self.view, VolumeKey(data.name), data.node_id, "NODE")
+        if is_global(self.spec.mode):
+            remedy = how_to_copy(self.view, data.name, data.node_id, data.name, "")
+            remedy = f"{remedy}, and let the service run there"
+        if successor_node_id:
+            return self._left_behind(data, remedy)
+        text = f"{self._host(data)} has the only copy of {data} of service {self.name}"
+        gone = self.trial.change.removed_nodes
+        has_others = any(each.node_id not in gone for slot in self.outcome.slots for each in slot.data)
+        if is_job(self.spec.mode) or (is_global(self.spec.mode) and has_others):
+            # Each node has its own, so no service starts without its data.
+            text = f"{self._host(data)} has its own {data} of service {self.name}"
+            return self._loss(pb.LOSS_KIND_RISK, text)
+        return self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
+
+    def _how_to_stay(self, slot: SlotData, data: Data, successor: pb.Task) -> str:
+        host, node = self._host(data), self.view.nodes.get(data.node_id) or pb.Node()
+        constraint = f"the constraint node.hostname=={host} keeps it with its data"
+        if data.name in folder_names(successor.spec.container_spec):
+            return f'"swarmlet volume export --node {host} {data.name}" saves what its tasks wrote there'
+        if not self._fits(data.node_id) and self.name in self.trial.change.specs:
+            return f"keep constraints that {host} meets"
+        if node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE and node.id not in self.trial.change.nodes:
+            return f'{host} takes no tasks: first run "swarmlet node update --availability active {host}"'
+        account = self.trial.node_set.accounts.get(data.node_id)
+        obstacle = Pipeline(successor).rejection_reason(account) if account is not None else ""
+        if obstacle and slot.slot not in self.outcome.ended:
+            return f"first let {host} run it ({obstacle})"
+        can_pin = not is_path(data.name) or self.view.feature_level >= PATH_CLAIMS_LEVEL
+        if can_pin and not self.placement.pin_volumes and has_run(slot.task) and not self.is_renamed:
+            return f"{how_to_pin(self.name)} keeps it with its data"
+        return constraint
+
+    def _is_sent_back(self, data: Data, node_id: str) -> bool:
+        """Whether new constraints lead to a node that has the data. Chance must not choose an old copy."""
+        is_chosen = self.placement.constraints != self.former.task_template.placement.constraints
+        return is_chosen and self._is_fit_to_go_on(data, data.name, node_id)
+
+    # ---- another mount
+
+    def _mounts(self, task: pb.Task) -> dict[str, Storage]:
+        """What the task has at each target, with the names that it has on its node."""
+        found = {}
+        for storage in map(Storage.of, task.spec.container_spec.mounts):
+            if storage.source or storage.type != pb.MOUNT_TYPE_VOLUME:
+                found[storage.target] = storage._replace(source=name_for(task, storage))
+        for volume in inherited_by(self.trial.view, task) if keeps_unnamed(self.trial.view, task) else ():
+            found[volume.target] = Storage(pb.MOUNT_TYPE_VOLUME, volume.name, volume.target)
+        return found
+
+    def _of_other_mount(
+        self, slot: SlotData, data: Data, task: pb.Task, mounts: dict[str, Storage]
+    ) -> pb.Loss:
+        node_id = _node_of(task) or data.node_id
+        known = claimable_names(slot.task)
+        added = [name for name in claimable_names(task) if name not in known]
+        new = mounts.get(data.target)
+        if new is not None:
+            candidates = [new.source] if new.source != data.name else []
+        else:
+            # The target has changed too. Only a copy that a user has made can stand for the data then.
+            candidates = [name for name in added if filled_at(self.view, name, node_id)]
+        for name in candidates:
+            if self._is_fit_to_go_on(data, name, node_id) and not self._is_stale_copy(slot, name, node_id):
+                return self._goes_on(data, name, node_id)
+        gets = f"would get {new} at" if new is not None else "would have no mount at"
+        whose = f" of service {self.former.name}" if self.is_renamed else ""
+        old = f"a {data}" if data.is_unnamed else data
+        text = f"service {self.name} {gets} {data.target}, without the data in {old}{whose}"
+        if new is not None:
+            added = [new.source] if new.source in claimable_names(task) and new.source != data.name else []
+        remedy = self._how_to_take_along(slot, data, added[0] if len(added) == 1 else "")
+        return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, remedy)
+
+    def _how_to_take_along(self, slot: SlotData, data: Data, new_name: str) -> str:
+        node = self.view.nodes.get(data.node_id)
+        if self.trial.change.request.is_rollback:
+            return "that data stays there"
+        if data.is_unnamed and not new_name:
+            return "keep the service's name, or mount a named volume there and copy the data into it"
+        if data.key is not None and (node is None or node.status.state == pb.NODE_STATE_DOWN):
+            release = f"swarmlet volume release {volume_argument(data.key)}"
+            return f'keep that mount; or give the data up with "{release}"'
+        if not new_name:
+            return "keep that mount. If the data is another service's, first deploy the mount as read-only"
+        copy = how_to_copy(self.view, data.name, data.node_id, new_name, data.node_id)
+        if is_running(slot.task) and self.former.mode.HasField("replicated"):
+            copy = f"{how_to_stop(self.former.name)}, {copy}"
+        return f"keep that mount; or {copy}"
+
+    def _is_fit_to_go_on(self, data: Data, name: str, node_id: str) -> bool:
+        """Whether that volume or path has data, and the slot's present data is not a later copy."""
+        new_at = filled_at(self.view, name, node_id)
+        return new_at is not None and new_at >= (filled_at(self.view, data.name, data.node_id) or 0)
+
+    def _is_stale_copy(self, slot: SlotData, name: str, node_id: str) -> bool:
+        """Whether a user has just made this copy, while the task went on writing to the original."""
+        was_used = any(claim.uses for claim in self.view.volume_claims.find("name", name)) or any(
+            map(has_run, self.view.tasks.find("local_volume", name))
+        )
+        can_stop = is_running(slot.task) and self.former.mode.HasField("replicated")
+        return can_stop and not was_used and bool(filled_at(self.view, name, node_id))
+
+    # ---- words
+
+    def _goes_on(self, data: Data, name: str, node_id: str) -> pb.Loss:
+        text = (
+            f"service {self.name} goes on with {describe_claimed(name)} on {self.view.hostname(node_id)}, "
+            f"which has data already. Its {data} stays on {self._host(data)}"
+        )
+        return self._loss(pb.LOSS_KIND_RISK, text)
+
+    def _left_behind(self, data: Data, remedy: str) -> pb.Loss:
+        whose = f"the {data} of {self.former.name}" if self.is_renamed else f"its {data}"
+        text = f"service {self.name} would start on another node, without {whose} on {self._host(data)}"
+        return self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
+
+    def _own_copies_left(self, task: pb.Task) -> Iterator[pb.Loss]:
+        """Below feature level 5, each task has its own copy of a folder. Only its node can pass that on."""
+        for target in sorted(writable_copies(task.spec.container_spec)):
+            host = self.view.hostname(task.node_id)
+            text = f"service {self.name} would start on another node, without its files in {target} on {host}"
+            remedy = '"swarmlet compose up" puts that folder into a volume, once all nodes have this version'
+            yield self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
+
+    def _unnamed_left(self, data: Data) -> pb.Loss:
+        if self.outcome.is_idle:
+            return self._forgotten(data)
+        text = (
+            f"service {self.name} would get an empty volume at {data.target}, without the data in its "
+            f"{data} on {self._host(data)}"
+        )
+        keep = "mount a named volume there, and copy the data into it"
+        if not is_global(self.spec.mode):
+            keep = f"{how_to_pin(self.name)} keeps that data"
+        return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, f"{keep}; {NO_DATA}")
+
+    def _forgotten(self, data: Data) -> pb.Loss:
+        """Data that stays when all tasks of a service end, but to which nothing leads a later task."""
+        text = (
+            f"the data of service {self.name} at {data.target} stays in its {data} on {self._host(data)}, "
+            "but a later task may start without it"
+        )
+        # `compose stop` promises that `start` finds the data again.
+        is_promised = bool(self.spec.mode.replicated.stopped_replicas) and not self.outcome.is_removed
+        kind = pb.LOSS_KIND_LEFT_BEHIND if is_promised else pb.LOSS_KIND_RISK
+        remedy = "" if is_global(self.spec.mode) else f"first {how_to_pin(self.name)} leads it there"
+        return self._loss(kind, text, remedy)
+
+    def _stops(self, data: Data) -> pb.Loss:
+        verb = "waits" if self.outcome.is_idle else "stops, and waits"
+        text = f"service {self.name} {verb} for {self._host(data)}, which has its data"
+        if not self._fits(data.node_id):
+            text += " but would not meet its constraints"
+        if self.placement.sticky_volumes and data.key is None:
+            text += ". After --sticky-wait it starts elsewhere, without that"
+        remedy = way_off_node(self.view, data.key, data.node_id, "NODE") if data.key is not None else ""
+        return self._loss(pb.LOSS_KIND_WAIT, text, remedy)
+
+    def _loss(self, kind: pb.LossKind.ValueType, text: str, remedy: str = "") -> pb.Loss:
+        return pb.Loss(kind=kind, service=self.name, text=text, remedy=remedy)
+
+    def _host(self, data: Data) -> str:
+        claim = self.view.volume_claims.get(data.key.claim_id) if data.key is not None else None
+        return claim.spec.hostname if claim is not None else self.view.hostname(data.node_id) or "its node"
+
+    def _fits(self, node_id: str) -> bool:
+        """Whether the node meets the service's constraints after the change."""
+        node = self.trial.view.nodes.get(node_id)
+        return node is None or node_matches(self.placement.constraints, node)
+
+    def _shares(self, data: Data, node_id: str) -> bool:
+        node = self.view.nodes.get(node_id)
+        return data.is_shared and node is not None and is_shared(node, data.name)
+
+
+def _node_of(task: pb.Task) -> str:
+    """The node that the scheduler has given the task; empty if it has none."""
+    return task.node_id if task.status.state == pb.TASK_STATE_ASSIGNED else ""
+
+
+def _is_mounted(data: Data, mounts: dict[str, Storage]) -> bool:
+    """Whether a program with these mounts finds the data."""
+    if data.target in mounts:
+        return mounts[data.target].source == data.name
+    targets = [PurePosixPath(each.target) for each in mounts.values() if each.source == data.name]
+    # A level up or down, the program finds other files at its path. Elsewhere it must have a new path.
+    path = PurePosixPath(data.target)
+    return bool(targets) and not any(target in path.parents or path in target.parents for target in targets)

@@ -1,0 +1,27 @@
+"""Finds losses for a front end whose managers are too old to tell, as at the beginning of an upgrade."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.manager.losses import losses_in_steps
+from swarmlet.stack.state import Cluster
+from swarmlet.store.tables import Tables
+
+
+async def losses_from_listings(cluster: Cluster, **change: Any) -> pb.PreviewLossesResponse:
+    """Runs the trial here, on what the managers list. Needs no event loop. Raises SwarmletError."""
+    view = Tables()
+    view.clusters.put((await cluster("get_cluster")).cluster)
+    for kind in ("nodes", "networks", "services", "tasks"):
+        for each in getattr(await cluster(f"list_{kind}"), kind):
+            view.table_for(each).put(each)
+    if view.feature_level >= VOLUME_CLAIMS_LEVEL:
+        for volume in (await cluster("list_volumes")).volumes:
+            if volume.HasField("claim"):
+                view.volume_claims.put(volume.claim)
+    steps = losses_in_steps(view, pb.PreviewLossesRequest(**change), datetime.now(UTC))
+    return pb.PreviewLossesResponse(losses={loss.text: loss for loss in steps if loss is not None}.values())

@@ -1,0 +1,301 @@
+"""Makes a change on a copy of the state, and lets the real scheduler place the tasks that follow from it.
+
+Only services that may have data take part, with the tasks that can decide where theirs go. So the cost
+depends on the change, and hardly on the size of the swarm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.modes import is_global, is_job
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
+from swarmlet.control.validation.holds import saved_holds
+from swarmlet.manager.losses.change import Change, is_stopped
+from swarmlet.manager.losses.slots import SlotData, slots_with_data
+from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of, takes_tasks
+from swarmlet.manager.scheduler.trial import Trial, model_task
+from swarmlet.manager.volume_claims import VolumeClaims
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.project_files import writable_copies
+from swarmlet.rules.storage import claimable_names, written_paths
+from swarmlet.stack.tasks import Slot, slot_of, task_changes
+from swarmlet.store.tables import StoredObject, Tables
+
+
+@dataclass
+class Outcome:
+    """What becomes of one service."""
+
+    former: pb.Service | None
+    """Whose data it is meant to have: the service as it is, or the one whose place it takes."""
+    spec: pb.ServiceSpec
+    """After the change. A service that is removed keeps its own."""
+    is_removed: bool = False
+    slots: list[SlotData] = field(default_factory=list)
+    """Those of `former`."""
+    successor_ids: dict[Slot, str] = field(default_factory=dict)
+    """The next task of each slot that gets one. For a stopped or removed service, when it runs again."""
+    ended: set[Slot] = field(default_factory=set)
+    """The slots whose task has to stop, whether or not its successor finds a node."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has no tasks after the change, and may get some later."""
+        return self.is_removed or is_stopped(self.spec)
+
+
+class LossTrial(Trial):
+    """`before` is the state as it is; `view` becomes the state after the change."""
+
+    def __init__(self, change: Change, now: datetime) -> None:
+        """Reads all that it needs of the swarm's state. Stored objects never change, so that stays valid."""
+        super().__init__(now)
+        self.change = change
+        self.before = Tables()
+        view = change.view
+        self.outcomes = [each for each in _affected(change) if _may_have_data(view, each)]
+        is_needed = bool(self.outcomes or change.removed_nodes)
+        tables = (view.clusters, view.nodes, view.networks, view.services, view.volume_claims)
+        self._objects: list[StoredObject] = [value for table in tables if is_needed for value in table]
+        self._tasks = list(view.tasks) if self.outcomes else []
+
+    def run(self) -> Iterator[None]:
+        yield from self._copy()
+        for outcome in self.outcomes:
+            for slot in slots_with_data(self.before, outcome.former) if outcome.former else ():
+                outcome.slots.append(slot)
+                yield
+        # A job runs wherever there is room, and a new run says nothing about the last one's node.
+        lasting = [each for each in self.outcomes if not is_job(each.spec.mode)]
+        if not lasting:
+            return
+        services = [self.put_service(each.spec) for each in lasting]
+        yield from self.reconcile(VolumeClaims(), [("service", service.id) for service in services])
+        yield from self._remove_and_change()
+        for outcome, service in zip(lasting, services, strict=True):
+            if not outcome.is_idle:
+                yield from self._replace_tasks(outcome, service)
+        yield from self._schedule_warily()
+        # Afterwards, so that they take no room from tasks that start now.
+        for outcome in lasting:
+            if outcome.is_idle:
+                yield from self._start_later(outcome)
+        yield from self._schedule_warily()
+        if self._bring_nodes_back():
+            yield from self._schedule_warily()
+
+    def successor(self, outcome: Outcome, slot: Slot) -> pb.Task | None:
+        return self.view.tasks.get(outcome.successor_ids.get(slot, ""))
+
+    def _copy(self) -> Iterator[None]:
+        for value in self._objects:
+            self._add(value)
+            yield
+        own = {each.former.id for each in self.outcomes if each.former is not None}
+        models = [model_task(pb.Service(spec=each.spec), (1, "")) for each in self.outcomes]
+        names = {name for task in models for name in claimable_names(task)}
+        for task in self._tasks:
+            if task.service_id in own:
+                self._add(task)
+                names.update(claimable_names(task))
+            yield
+        needs_room = any(map(_takes_room, models))
+        for task in self._tasks:
+            if task.service_id not in own and (is_occupying(task) or is_desired(task)):
+                takes_room = needs_room and is_occupying(task) and _takes_room(task)
+                if takes_room or not names.isdisjoint(claimable_names(task)):
+                    self._add(task)
+            yield
+
+    def _add(self, value: StoredObject) -> None:
+        self.before.table_for(value).put(value)
+        self.view.table_for(value).put(value)
+
+    def _remove_and_change(self) -> Iterator[None]:
+        for service in self.change.removed.values():
+            self.view.services.remove(service.id)
+            yield from self._forget_tasks(service.id)
+        for node_id in self.change.removed_nodes:
+            self.view.nodes.remove(node_id)
+        for node in self.change.nodes.values():
+            changed = deepcopy(self.before.nodes.get(node.id) or node)
+            changed.spec.CopyFrom(node.spec)
+            self.view.nodes.put(changed)
+
+    def _forget_tasks(self, service_id: str) -> Iterator[None]:
+        """The swarm keeps no history of a slot that no longer exists."""
+        for task in self.view.tasks_of(service_id):
+            self.view.tasks.remove(task.id)
+            yield
+
+    def _replace_tasks(self, outcome: Outcome, service: pb.Service) -> Iterator[None]:
+        """Does what the orchestrator would, but for all slots at once."""
+        view, change, spec = self.view, self.change, outcome.spec
+        current = self.before.services.by_name(spec.name)
+        if current is not None and is_stopped(current.spec):
+            yield from self._forget_tasks(service.id)
+        nodes = {node.id: node for node in view.nodes}
+        tasks = view.tasks.find("service", service.id)
+        changes = task_changes(None if current is None else current.spec, spec, tasks, nodes)
+        rollout = spec.rollback_config if change.request.is_rollback else spec.update_config
+        misfits = {task.id for task in changes.replaced}
+        outdated = misfits if spec.name in change.specs else set()
+        for task in changes.removed:
+            self.end_task(task.id)
+            outcome.ended.add(slot_of(task))
+            yield
+        for slot in changes.created:
+            outcome.successor_ids[slot] = self.add_task(service, slot)
+            yield
+        for task in (*changes.kept, *changes.replaced):
+            slot = slot_of(task)
+            is_on_changed_node = task.node_id in change.nodes or task.node_id in change.removed_nodes
+            if task.id in outdated:
+                outcome.successor_ids[slot] = self.replace_task(service, task, rollout.order)
+            elif is_desired_up(task) and task.status.state < pb.TASK_STATE_ASSIGNED:
+                # The change may give a node to a task that has been waiting for one.
+                outcome.successor_ids[slot] = task.id
+            elif is_on_changed_node and is_desired_up(task) and self._has_to_leave(task, misfits):
+                self.end_task(task.id)
+                outcome.ended.add(slot)
+                outcome.successor_ids[slot] = self.add_task(service, slot)
+            yield
+
+    def _has_to_leave(self, task: pb.Task, misfits: set[str]) -> bool:
+        return node_fit_of(task, self.view.nodes.get) is not NodeFit.FITS or task.id in misfits
+
+    def _start_later(self, outcome: Outcome) -> Iterator[None]:
+        """Gives a stopped or removed service the tasks with which it would start again."""
+        slots = [each.slot for each in outcome.slots if each.data]
+        spec = deepcopy(outcome.spec)
+        if is_stopped(spec):
+            spec.mode.replicated.replicas = max(len(outcome.slots), 1)
+        service = self.put_service(spec)
+        yield from self._forget_tasks(service.id)
+        for slot in slots:
+            outcome.successor_ids[slot] = self.add_task(service, slot)
+            yield
+
+    def _schedule_warily(self) -> Iterator[None]:
+        """Runs the scheduler so that a task meets its data only if something leads it there.
+
+        Among equal nodes, the scheduler chooses by their load, which will be another when the task starts.
+        So the nodes with a service's data are made the last choice for it.
+        """
+        yield from self.node_set.refresh(self.view)
+        for outcome in self.outcomes:
+            service = self.view.services.by_name(outcome.spec.name)
+            for node_id in {data.node_id for slot in outcome.slots for data in slot.data}:
+                if service is not None and node_id in self.node_set.accounts:
+                    self.node_set.accounts[node_id].avoided_by.add(service.id)
+            yield
+        yield from self.schedule()
+
+    def _bring_nodes_back(self) -> bool:
+        """Returns whether a task has no node yet while others are away, and makes these available.
+
+        A task that only waits because they are down, paused or drained leaves its data when one returns.
+        """
+        waiting = [
+            slot
+            for outcome in self.outcomes
+            for slot in outcome.slots
+            if (task := self.successor(outcome, slot.slot))
+            and task.status.state == pb.TASK_STATE_PENDING
+            and self.before.tasks.get(task.id) is None
+        ]
+        homes = {data.node_id for slot in waiting for data in slot.data}
+        unchanged = (node for node in self.view.nodes if node.id not in self.change.nodes)
+        away = [node for node in unchanged if homes and node.id not in homes and not takes_tasks(node)]
+        for task in self.view.tasks.find("state", pb.TASK_STATE_PENDING) if away else ():
+            if self.before.tasks.get(task.id) is not None:
+                # Those nodes would take it without this change too.
+                self.end_task(task.id)
+        for node in map(deepcopy, away):
+            node.status.state = pb.NODE_STATE_READY
+            node.spec.availability = pb.NODE_AVAILABILITY_ACTIVE
+            node.description.ClearField("departure")
+            self.view.nodes.put(node)
+        return bool(away)
+
+
+def _affected(change: Change) -> Iterator[Outcome]:
+    """Yields each service whose tasks the change may replace, start or end."""
+    view = change.view
+    for spec in change.specs.values():
+        current = view.services.by_name(spec.name)
+        if current is None:
+            yield Outcome(change.renamed.get(spec.name) or _removed_namesake(view, spec), spec)
+        elif _matters(current.spec, spec):
+            yield Outcome(current, spec)
+    succeeded = {service.id for service in change.renamed.values()}
+    for service in change.removed.values():
+        if service.id not in succeeded:
+            yield Outcome(service, service.spec, is_removed=True)
+    if not (change.nodes or change.removed_nodes):
+        return
+    tasks = [task for i in (*change.nodes, *change.removed_nodes) for task in view.tasks.find("node", i)]
+    touched = {task.service_id for task in (*tasks, *view.tasks.find("state", pb.TASK_STATE_PENDING))}
+    for service in view.services:
+        spec = service.spec
+        if spec.name not in change.specs and spec.name not in change.removed:
+            is_touched = service.id in touched and not is_stopped(spec)
+            if is_touched or change.removed_nodes or _gains_or_loses_node(change, spec):
+                yield Outcome(service, spec)
+
+
+def _matters(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
+    old, new = current.task_template, spec.task_template
+    if is_stopped(current) and is_stopped(spec):
+        # The rest is looked at when it is started.
+        return old.placement != new.placement or old.container_spec.mounts != new.container_spec.mounts
+    fields = ("task_template", "mode", "endpoint_spec", "update_config")
+    return any(getattr(current, each) != getattr(spec, each) for each in fields)
+
+
+def _gains_or_loses_node(change: Change, spec: pb.ServiceSpec) -> bool:
+    constraints = spec.task_template.placement.constraints
+    return bool(constraints) and any(
+        is_global(spec.mode)
+        or node_matches(constraints, node) != node_matches(constraints, change.view.nodes.get(i) or node)
+        for i, node in change.nodes.items()
+    )
+
+
+def _removed_namesake(view: Tables, spec: pb.ServiceSpec) -> pb.Service | None:
+    """An imported service of this name that was removed, as if it had only been stopped."""
+    saved = saved_holds(view.cluster() or pb.Cluster(), spec.name)
+    if saved is None:
+        return None
+    saved.mode.replicated.replicas = 0
+    return pb.Service(id=spec.name, spec=saved, spec_version=pb.Version(index=2))
+
+
+def _may_have_data(view: Tables, outcome: Outcome) -> bool:
+    """A quick look, which spares most services the trial."""
+    if written_paths(pb.Task(spec=outcome.spec.task_template)):
+        return True
+    former = outcome.former
+    if former is None:
+        return False
+    model = model_task(former, (1, ""))
+    if claimable_names(model) or writable_copies(model.spec.container_spec):
+        return True
+    if view.volume_claims.count("owner", (former.spec.name, 1)):
+        return True
+    return any(
+        task.status.container_status.unnamed_volumes
+        or (task.spec_version.index != former.spec_version.index and claimable_names(task))
+        for task in view.tasks.find("service", former.id)
+    )
+
+
+def _takes_room(task: pb.Task) -> bool:
+    """Whether the task uses what limits the tasks of a node: reserved resources, or ports."""
+    has_host_port = any(port.publish_mode == pb.PUBLISH_MODE_HOST for port in task.endpoint.ports)
+    return has_host_port or bool(task.spec.resources.reservations.ByteSize())

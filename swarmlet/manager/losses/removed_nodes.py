@@ -1,0 +1,49 @@
+"""The data that leaves the swarm with a node, apart from what `comparison` finds for each service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.outcome import LossTrial
+from swarmlet.rules.volumes import describe_claimed, describe_volumes, is_moving, local_mounts
+from swarmlet.store.volumes import holders_of, is_superseded, is_unwritten, way_off_node
+
+
+def claims_of_removed(change: Change) -> Iterator[pb.Loss]:
+    """Yields the claimed volumes and paths of which the swarm would have no current copy."""
+    view = change.view
+    for node in change.removed_nodes.values():
+        host = view.hostname(node.id)
+        incoming = [c for c in view.volume_claims.find("moving", True) if c.move.target_node_id == node.id]
+        for claim in (*view.volume_claims.find("node", node.id), *incoming):
+            name = claim.spec.name
+            if is_moving(claim):
+                text = f"volume {name} is being moved to or from {host}"
+                yield pb.Loss(kind=pb.LOSS_KIND_LEFT_BEHIND, text=text, remedy="wait for that")
+            elif not claim.spec.released and (claim.has_data or name in node.description.volumes.names):
+                what = describe_claimed(name)
+                text = f"{host} has the only current copy of the pinned {what}, whose tasks would wait"
+                remedy = way_off_node(view, claim.spec, node.id, "NODE")
+                yield pb.Loss(kind=pb.LOSS_KIND_LEFT_BEHIND, text=text, remedy=remedy)
+
+
+def unused_volumes(trial: LossTrial) -> Iterator[pb.Loss]:
+    """Yields the volumes that only a removed node has, and that belong to no service."""
+    view = trial.before
+    if not trial.change.removed_nodes:
+        return
+    used = {data.name for outcome in trial.outcomes for slot in outcome.slots for data in slot.data}
+    used.update(mount.source for each in view.services for mount in local_mounts(each.spec.task_template))
+    for node in trial.change.removed_nodes.values():
+        unused = [
+            name
+            for name in set(node.description.volumes.names) - used
+            if not view.volume_claims.count("name", name)
+            and len(holders_of(view, name)) == 1
+            and not (is_superseded(view, name, node) or is_unwritten(view, name))
+        ]
+        if unused:
+            text = f"{view.hostname(node.id)} has the {describe_volumes(unused)}, which no service uses"
+            yield pb.Loss(kind=pb.LOSS_KIND_RISK, text=text)

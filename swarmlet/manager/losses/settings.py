@@ -1,0 +1,74 @@
+"""What a change of specs ends or confuses, wherever the tasks run: backups, sent files, names on networks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.manager.losses.change import Change
+from swarmlet.rules.storage import Storage
+from swarmlet.store.tables import Tables
+
+
+def of_settings(change: Change) -> Iterator[pb.Loss]:
+    successors = {former.id: change.specs[name] for name, former in change.renamed.items()}
+    for service in change.removed.values():
+        yield from _ended_backup(service.spec, successors.get(service.id))
+    for spec in change.specs.values():
+        current = change.view.services.by_name(spec.name)
+        if current is not None:
+            yield from _ended_backup(current.spec, spec)
+        if former := current or change.renamed.get(spec.name):
+            yield from _unsent_files(former.spec, spec)
+        yield from _shared_names(change, spec, current)
+
+
+def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Iterator[pb.Loss]:
+    if before.HasField("backup") and (after is None or not after.HasField("backup")):
+        text = f"the backups of service {before.name} end"
+        yield pb.Loss(kind=pb.LOSS_KIND_BACKUP_ENDS, service=before.name, text=text)
+
+
+def _unsent_files(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Iterator[pb.Loss]:
+    """To `stack deploy`, the folder of a project is a path of the node."""
+    files = {config.file.name for config in before.task_template.container_spec.configs}
+    for mount in map(Storage.of, after.task_template.container_spec.mounts):
+        if mount.is_path and mount.target in files:
+            yield pb.Loss(
+                kind=pb.LOSS_KIND_EMPTY_VOLUME,
+                service=after.name,
+                text=f"service {after.name} would get {mount} at {mount.target}, without the data in the "
+                "files that were sent to the nodes",
+                remedy='"swarmlet compose up" sends those',
+            )
+
+
+def _shared_names(change: Change, spec: pb.ServiceSpec, current: pb.Service | None) -> Iterator[pb.Loss]:
+    """The services of other stacks with which this one begins to answer to one name on a network."""
+    view, stack = change.view, spec.labels.get(STACK_LABEL)
+    new = _names(view, spec) - (set() if current is None else _names(view, current.spec)) if stack else set()
+    for network_id in sorted({network_id for network_id, _ in new}):
+        network = (view.networks.get(network_id) or pb.Network()).spec.name
+        for other in view.services.find("network", network_id):
+            if other.spec.labels.get(STACK_LABEL) in (None, stack):
+                continue
+            if names := sorted(name for on, name in new & _names(view, other.spec) if on == network_id):
+                yield pb.Loss(
+                    kind=pb.LOSS_KIND_RISK,
+                    service=spec.name,
+                    text=f"services {other.spec.name} and {spec.name} both answer to the name {names[0]} on "
+                    f"network {network}, so its clients reach either",
+                    remedy=f"let clients use the full names. If this is the project "
+                    f'{other.spec.labels[STACK_LABEL]} in another folder, give it that "name:" in its file',
+                )
+
+
+def _names(view: Tables, spec: pb.ServiceSpec) -> set[tuple[str, str]]:
+    """The service's aliases, each with the id of its network."""
+    found = set()
+    for attachment in spec.task_template.networks:
+        network = view.networks.get(attachment.target) or view.networks.by_name(attachment.target)
+        if network is not None:
+            found |= {(network.id, alias.lower()) for alias in attachment.aliases}
+    return found

@@ -1,0 +1,146 @@
+"""The volumes and paths that get a second writer, which can destroy a database.
+
+The services of a volume always meet on its node. For a path, only the trial tells whether they do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import has_run, is_desired
+from swarmlet.manager.losses.change import Change, is_same_program, is_stopped
+from swarmlet.manager.losses.outcome import LossTrial, Outcome
+from swarmlet.manager.losses.slots import filled_at
+from swarmlet.rules.storage import Storage, storages, written_paths
+from swarmlet.rules.volumes import is_path, written_volumes
+from swarmlet.rules.writers import allows_writers, second_writer_warning
+from swarmlet.stack.tasks import slot_of
+from swarmlet.store.volumes import data_storages
+
+_INTENDED = "say with --single-writer=false (single_writer: false below x-swarmlet) that this is intended"
+_RISK = "which can destroy a database"
+
+
+def volume_writers(change: Change) -> Iterator[pb.Loss]:
+    view = change.view
+    writers: dict[str, list[pb.ServiceSpec]] = {}
+    for spec in change.specs.values():
+        current = view.services.by_name(spec.name)
+        if current is not None and (warning := second_writer_warning(spec, current.spec)):
+            has_data = any(_has_data(change, name) for name in written_volumes(current.spec.task_template))
+            yield _loss(spec, warning, "", has_data=has_data)
+        known = _volumes(change, current.spec) if current is not None else {}
+        new = [each for name, each in _volumes(change, spec).items() if name not in known]
+        for each in change.specs_after() if new and not writers else ():
+            for name in _volumes(change, each):
+                writers.setdefault(name, []).append(each)
+        for storage in (each for each in new if ".Service" not in each.source):
+            for other in writers[storage.source]:
+                if other.name != spec.name and _excludes(change, spec, other, storage):
+                    has_data = _has_data(change, storage.source)
+                    yield _two_services(change, spec, other, storage, has_data=has_data)
+
+
+def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]:
+    """Yields the paths on which a task of the service would begin to write beside another."""
+    spec, change = outcome.spec, trial.change
+    if outcome.is_idle or allows_writers(spec) or spec.name not in change.specs:
+        return
+    current = trial.before.services.by_name(spec.name)
+    present = trial.before.tasks.find("service", current.id) if current is not None else []
+    used = {(task.node_id, path) for task in filter(is_desired, present) for path in written_paths(task)}
+    was_alone = current is None or current.spec.mode.replicated.replicas <= 1
+    seen: set[tuple[str, str]] = set()
+    for slot in outcome.successor_ids:
+        task = trial.successor(outcome, slot) or pb.Task()
+        for path in written_paths(task) if task.status.state == pb.TASK_STATE_ASSIGNED else ():
+            if (task.node_id, path) in seen:
+                continue
+            seen.add((task.node_id, path))
+            storage = Storage(pb.MOUNT_TYPE_BIND, path, "")
+            has_data = filled_at(trial.before, path, task.node_id) is not None
+            is_new = (task.node_id, path) not in used
+            for other in _other_writers(trial, task, path):
+                if other.name == spec.name and was_alone:
+                    text = f"several tasks of service {spec.name} would write to {storage}, {_RISK}"
+                    yield _loss(spec, text, f"use one replica, or {_INTENDED}", has_data=has_data)
+                elif other.name != spec.name and is_new and _excludes(change, spec, other, storage):
+                    yield _two_services(change, spec, other, storage, has_data=has_data)
+        yield None
+    yield from _overlapping(trial, outcome)
+
+
+def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.ServiceSpec]:
+    """The services whose tasks in other slots write to the path on the task's node, after the change."""
+    found = {}
+    for other in trial.view.tasks.find("local_volume", path):
+        service = trial.view.services.get(other.service_id)
+        is_own = (other.service_id, slot_of(other)) == (task.service_id, slot_of(task))
+        is_beside = other.node_id == task.node_id and is_desired(other) and not (is_own or other.one_off)
+        if is_beside and service is not None and path in written_paths(other):
+            name = service.spec.name
+            # A stopped or removed service has a task in the trial only to see where it would go.
+            spec = trial.change.specs.get(name) or (trial.before.services.by_name(name) or service).spec
+            if not (is_stopped(spec) or name in trial.change.removed):
+                found[name] = spec
+    return list(found.values())
+
+
+def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
+    """With start-first, the scheduler keeps two tasks from one volume, but not from one path."""
+    spec, former = outcome.spec, outcome.former
+    if former is None or former.spec.name != spec.name or is_job(spec.mode):
+        return
+    is_new = spec.update_config.order == pb.UPDATE_ORDER_START_FIRST != former.spec.update_config.order
+    kept = {each.source for each in storages(spec.task_template) if each.is_path}
+    paths = {data.name for slot in outcome.slots for data in slot.data if is_path(data.name)} & kept
+    for path in sorted(paths) if is_new and not trial.change.request.is_rollback else ():
+        text = f"with start-first, two tasks of service {spec.name} write to path {path} during an update"
+        yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_INTENDED}", has_data=True)
+
+
+def _volumes(change: Change, spec: pb.ServiceSpec) -> dict[str, Storage]:
+    """The volumes with data that the service's tasks write to, by name. A stopped one has no tasks."""
+    written = () if is_stopped(spec) else data_storages(change.view, spec.task_template)
+    return {each.source: each for each in written if not each.is_path}
+
+
+def _has_data(change: Change, name: str) -> bool:
+    view = change.view
+    return bool(view.nodes.count("volume", name)) or any(map(has_run, view.tasks.find("local_volume", name)))
+
+
+def _excludes(change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage) -> bool:
+    """Whether two services that write to one place must not run at the same time."""
+    if allows_writers(spec) or allows_writers(other):
+        return False
+    if other.name in change.orphans:
+        return True
+    if storage.is_path:
+        return is_same_program(spec, other)
+    if storage not in storages(spec.task_template):
+        # A project's folder, which is meant to be shared.
+        return False
+    # The services of a project are single writers unasked, and share their volumes on purpose.
+    if {spec.name, other.name} <= change.project and not is_same_program(spec, other):
+        return False
+    return any(each.task_template.placement.single_writer for each in (spec, other))
+
+
+def _two_services(
+    change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage, *, has_data: bool
+) -> pb.Loss:
+    first, second = sorted((spec.name, other.name))
+    remedy = f"mount it read-only in one of them, or {_INTENDED}"
+    if other.name in change.orphans:
+        flag = "--remove-orphans" if change.project else "--prune"
+        remedy = f"the files no longer have {other.name}, and {flag} removes it first"
+    text = f"services {first} and {second} would both write to {storage}, {_RISK}"
+    return _loss(spec, text, remedy, has_data=has_data)
+
+
+def _loss(spec: pb.ServiceSpec, text: str, remedy: str, *, has_data: bool) -> pb.Loss:
+    kind = pb.LOSS_KIND_SECOND_WRITER if has_data else pb.LOSS_KIND_RISK
+    return pb.Loss(kind=kind, service=spec.name, text=text, remedy=remedy)
