@@ -102,6 +102,7 @@ class Hello(_message.Message):
     SERVICES_DIGEST_FIELD_NUMBER: _builtins.int
     NODES_DIGEST_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
+    HAS_REPORTED_ALL_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Where the agent is reached by others; empty: as the manager sees it."""
     boot_id: _builtins.str
@@ -113,6 +114,8 @@ class Hello(_message.Message):
     nodes_digest: _builtins.bytes
     transport: Global___SessionTransport.ValueType
     """Of this session; unspecified if the agent cannot change to the other one."""
+    has_reported_all: _builtins.bool
+    """This daemon has had a session before, and the managers have confirmed every status of its tasks."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     def __init__(
@@ -125,10 +128,11 @@ class Hello(_message.Message):
         services_digest: _builtins.bytes = ...,
         nodes_digest: _builtins.bytes = ...,
         transport: Global___SessionTransport.ValueType = ...,
+        has_reported_all: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "description", b"description", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1292,11 +1296,14 @@ class LogBatch(_message.Message):
     LINES_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
+    HAS_MORE_HISTORY_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     error: _builtins.str
     """Set on the last batch when something could not be read."""
     last: _builtins.bool
     """The node has nothing more to say to this subscription."""
+    has_more_history: _builtins.bool
+    """With follow: more of the lines that existed before the subscription may come after this batch."""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogLine]: ...
     def __init__(
@@ -1306,10 +1313,11 @@ class LogBatch(_message.Message):
         lines: _abc.Iterable[Global___LogLine] | None = ...,
         error: _builtins.str = ...,
         last: _builtins.bool = ...,
+        has_more_history: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "last", b"last", "lines", b"lines", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "has_more_history", b"has_more_history", "last", b"last", "lines", b"lines", "subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
