@@ -232,6 +232,15 @@ class ProjectOperator(Operator):
         if self._view.nodes.get(nodes[0]) is not None:
             await self._activate_nodes()
 
+    def write(self, name: str, data: bytes) -> Path:
+        """Writes a file beside the checkouts."""
+        (self._directory / name).write_bytes(data)
+        return self._directory / name
+
+    def read(self, name: str) -> bytes:
+        """Returns a file that a command has written. FILE stands for the Compose file, as in `command`."""
+        return Path(name.replace("FILE", self._file)).read_bytes()
+
     # ---- parts of steps
 
     @property

@@ -89,9 +89,7 @@ UPDATE = run("service update WAIT --no-resolve-image --image db:2 DB")
 ACTIVATE = run("node update --availability active w0")
 ELSEWHERE = "node.hostname!=w0"
 PAUSE = given(run("node update --availability pause w0"))
-FILL = given(
-    run("service create -d --no-resolve-image --name hog --constraint node.id==w0 --reserve-cpu 3.5 x")
-)
+FILL = given(run("service create -d --no-resolve-image --constraint node.id==w0 --reserve-cpu 3.5 hog"))
 NEEDS_ROOM = {"resources": {"reservations": {"cpus": "1"}}}
 ON_LABEL = "node.labels.db==true"
 LABELLED = given(redeploy(constraint=ON_LABEL, image="db:2"))
@@ -110,7 +108,7 @@ ACTS = {
         given(run("secret update --allow-data-loss WAIT shop_password FILE")),
         up(name="postgres"),
     ),
-    "compose up --remove-orphans with a new name": ("..RR...", up("--remove-orphans", name="postgres")),
+    "compose up --remove-orphans with a new name": ("..RR..R", up("--remove-orphans", name="postgres")),
     "compose up with a constraint": ("nnnnnnn", up(constraint=ELSEWHERE), up(constraint="")),
     "compose up from a checkout without the folder": ("....R..", up(has_files=False)),
     "compose up with two replicas": ("RR---RR", up(settings={"replicas": 2})),
@@ -147,7 +145,7 @@ ACTS = {
         run("node update --label-add db=true w0"),
     ),
     "node update that moves a label": (
-        "nWnWnnW",
+        ".W.-..W",
         LABELLED,
         given(run("node update --label-rm db w0")),
         run("node update --label-add db=true w1"),
@@ -179,7 +177,7 @@ ACTS = {
     "stopped, compose up with another volume": ("RRR-RRR", LABELLED, STOP, up(mount="other")),
     "stopped, node rm --uninstall": ("RRR-RRR", LABELLED, STOP, run("node rm --uninstall w0")),
     "stopped, another constraint": (
-        "nWn-nnW",
+        "nWn-WnW",
         LABELLED,
         STOP,
         run(f"service update -d --constraint-rm {ON_LABEL} --constraint-add {ELSEWHERE} DB"),

@@ -82,7 +82,8 @@ class VolumeEngine(Engine):
                 await asyncio.sleep(COPY_SECONDS)
                 yield pb.VolumeAnswer(data=copy.data)
                 yield pb.VolumeAnswer(is_done=True)
-                yield pb.VolumeAnswer(checksum=_checksum(copy.data))
+                if call.move_id:
+                    yield pb.VolumeAnswer(checksum=_checksum(copy.data))
                 return
             case "receive":
                 self._check_is_new(call)

@@ -70,7 +70,7 @@ class _Comparison:
             if _is_mounted(data, mounts):
                 yield from () if self.is_cache else self._of_node(slot, data, successor)
             elif data.is_unnamed and data.target not in mounts and not self.is_renamed:
-                yield from () if self.is_cache or successor is None else [self._unnamed_left(data)]
+                yield from () if self.is_cache else self._of_unnamed(data, successor)
             elif self.has_new_mounts and not is_scaled_away:
                 yield self._of_other_mount(slot, data, task, mounts)
         if successor is not None and _node_of(successor) not in ("", slot.task.node_id):
@@ -121,6 +121,13 @@ class _Comparison:
         else:
             yield self._left_behind(data, self._how_to_stay(slot, data, successor))
 
+    def _of_unnamed(self, data: Data, successor: pb.Task | None) -> Iterator[pb.Loss]:
+        """A volume without a name that no later task inherits."""
+        if successor is not None:
+            yield self._unnamed_left(data)
+        elif data.node_id in self.trial.change.removed_nodes:
+            yield self._of_removed_node(data, "")
+
     def _of_waiting(self, slot: SlotData, data: Data, successor: pb.Task) -> Iterator[pb.Loss]:
         if self.view.tasks.get(successor.id) is not None or data.is_shared:
             # It has been waiting before, or does not wait for this node.
@@ -143,9 +150,11 @@ class _Comparison:
 
     def _of_removed_node(self, data: Data, successor_node_id: str) -> pb.Loss:
         remedy = way_off_node(self.view, VolumeKey(data.name), data.node_id, "NODE")
-        if is_global(self.spec.mode):
-            remedy = how_to_copy(self.view, data.name, data.node_id, data.name, "")
-            remedy = f"{remedy}, and let the service run there"
+        if data.is_unnamed:
+            remedy = f'"swarmlet volume export --node {self._host(data)} {data.name}" saves it'
+        elif is_global(self.spec.mode):
+            copy = how_to_copy(self.view, data.name, data.node_id, data.name, "")
+            remedy = f"{copy}, and let the service run there"
         if successor_node_id:
             return self._left_behind(data, remedy)
         text = f"{self._host(data)} has the only copy of {data} of service {self.name}"
@@ -160,8 +169,6 @@ class _Comparison:
     def _how_to_stay(self, slot: SlotData, data: Data, successor: pb.Task) -> str:
         host, node = self._host(data), self.view.nodes.get(data.node_id) or pb.Node()
         constraint = f"the constraint node.hostname=={host} keeps it with its data"
-        if data.name in folder_names(successor.spec.container_spec):
-            return f'"swarmlet volume export --node {host} {data.name}" saves what its tasks wrote there'
         if not self._fits(data.node_id) and self.name in self.trial.change.specs:
             return f"keep constraints that {host} meets"
         if node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE and node.id not in self.trial.change.nodes:
@@ -170,6 +177,8 @@ class _Comparison:
         obstacle = Pipeline(successor).rejection_reason(account) if account is not None else ""
         if obstacle and slot.slot not in self.outcome.ended:
             return f"first let {host} run it ({obstacle})"
+        if data.name in folder_names(successor.spec.container_spec):
+            return f'"swarmlet volume export --node {host} {data.name}" saves what its tasks wrote there'
         can_pin = not is_path(data.name) or self.view.feature_level >= PATH_CLAIMS_LEVEL
         if can_pin and not self.placement.pin_volumes and has_run(slot.task) and not self.is_renamed:
             return f"{how_to_pin(self.name)} keeps it with its data"
@@ -288,7 +297,7 @@ class _Comparison:
         # `compose stop` promises that `start` finds the data again.
         is_promised = bool(self.spec.mode.replicated.stopped_replicas) and not self.outcome.is_removed
         kind = pb.LOSS_KIND_LEFT_BEHIND if is_promised else pb.LOSS_KIND_RISK
-        remedy = "" if is_global(self.spec.mode) else f"first {how_to_pin(self.name)} leads it there"
+        remedy = "" if is_global(self.spec.mode) else f"{how_to_pin(self.name)} leads it there"
         return self._loss(kind, text, remedy)
 
     def _stops(self, data: Data) -> pb.Loss:
@@ -298,8 +307,23 @@ class _Comparison:
             text += " but would not meet its constraints"
         if self.placement.sticky_volumes and data.key is None:
             text += ". After --sticky-wait it starts elsewhere, without that"
-        remedy = way_off_node(self.view, data.key, data.node_id, "NODE") if data.key is not None else ""
-        return self._loss(pb.LOSS_KIND_WAIT, text, remedy)
+        return self._loss(pb.LOSS_KIND_WAIT, text, self._how_to_end_the_wait(data))
+
+    def _how_to_end_the_wait(self, data: Data) -> str:
+        # The claim may be one that this change brings about.
+        claims = self.trial.view.volume_claims.find("name", data.name)
+        claim = next((each.spec for each in claims if each.spec.node_id == data.node_id), None)
+        if claim is None:
+            return ""
+        fitting = [node for node in self.trial.view.nodes if self._fits(node.id)]
+        if self._fits(data.node_id) or len(fitting) != 1:
+            return way_off_node(self.view, claim, data.node_id, "NODE")
+        host = self.view.hostname(fitting[0].id)
+        has_copy = data.name in fitting[0].description.volumes.names
+        if has_copy or filled_at(self.view, data.name, fitting[0].id) is not None:
+            command = f"swarmlet volume claim --force {volume_argument(claim)} {host}"
+            return f'"{command}" goes back to the data that {host} has'
+        return way_off_node(self.view, claim, data.node_id, host)
 
     def _loss(self, kind: pb.LossKind.ValueType, text: str, remedy: str = "") -> pb.Loss:
         return pb.Loss(kind=kind, service=self.name, text=text, remedy=remedy)

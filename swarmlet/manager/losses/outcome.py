@@ -114,6 +114,10 @@ class LossTrial(Trial):
 
     def _add(self, value: StoredObject) -> None:
         self.before.table_for(value).put(value)
+        if isinstance(value, pb.Task) and value.may_return:
+            # What counts is where its stand-in goes once the wait for the silent node is over.
+            value = deepcopy(value)
+            value.may_return = False
         self.view.table_for(value).put(value)
 
     def _remove_and_change(self) -> Iterator[None]:

@@ -119,6 +119,8 @@ def _named(view: Tables, service: pb.Service, task: pb.Task) -> Iterator[Data]:
             if node is not None and _is_still_there(view, task, name, node):
                 shared = name in task.shared_paths or is_shared(node, name)
                 yield Data(name, storage.target, node.id, is_shared=shared)
+            elif node is None and is_running(task):
+                yield Data(name, storage.target, "")
         elif nodes := _possible_nodes(view, service, task, storage):
             yield Data(name, storage.target, nodes[0].id if len(nodes) == 1 else "")
 

@@ -215,9 +215,12 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
 
     def force(found: pb.Service) -> None:
         found.spec.task_template.force_update += 1
+        losses = losses_of(client, specs=[found.spec])
         if not given["allow_data_loss"]:
-            refuse_data_loss(losses_of(client, specs=[found.spec]), ALLOW_FLAG)
+            refuse_data_loss(losses, ALLOW_FLAG)
+        warnings.announce(losses, is_accepted=True)
 
+    warnings = Warnings()
     client = options.connect()
 
     def begin(reference: str) -> None:
