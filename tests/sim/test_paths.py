@@ -157,3 +157,12 @@ async def test_replicas_that_run_on_several_nodes_stay_there_when_they_are_pinne
     await user.run("service restart WAIT shop_web")
 
     assert nodes_of(user, "shop_web") == before == ["m0", "w0", "w1"]
+
+
+@story({"mount": "data"})
+async def test_a_service_that_reads_a_volume_and_a_path_finds_both_on_one_node(user):
+    backup = {"image": "backup:1", "volumes": ["data:/db:ro", "/srv/files:/files:ro"]}
+
+    await user.up(others={"app": tool(), "backup": {**backup, "depends_on": ["app"]}})
+
+    assert nodes_of(user, "shop_app") == nodes_of(user, "shop_backup") == ["w0"]

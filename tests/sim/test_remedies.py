@@ -255,6 +255,16 @@ async def test_data_is_moved_before_its_node_is_removed(user):
     user.assert_keeps_all_rows()
 
 
+@story({"mount": "data"}, {"mount": PATH})
+async def test_data_that_nothing_needs_is_given_up_before_its_node_is_removed(user):
+    await user.run("stack rm shop")
+    said = await user.refusal(user.operator.command("node rm --uninstall WAIT w0"))
+
+    await user.follow(way(said, "If nothing needs it"))
+
+    await user.run("node rm --uninstall WAIT w0")
+
+
 @story(*({"mount": mount, "settings": {"mode": "global"}, "constraint": LABEL} for mount in ("data", PATH)))
 async def test_the_data_of_a_global_service_is_copied_to_its_new_node(user):
     said = await user.refusal(user.operator.up(constraint="node.hostname==w1"))

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.control.resources.services import Services, check_secret_variables
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.resources.services import Services, check_references
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.rules.losses import describe_loss
+from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.store.tables import Tables
 
 PlacementTrial = Callable[
@@ -52,7 +55,7 @@ class Previews(Services):
             is_known = current is not None and spec in (current.spec, current.previous_spec)
             if not is_known and not spec.endpoint_spec.is_router:
                 validate_service_spec(spec)
-            check_secret_variables(self.store.view, spec)
+            check_references(self.store.view, _with_stored_references(self.store.view, spec))
             before = None if current is None else current.spec
             warnings = [
                 *(describe_loss(loss) for loss in lost if loss.service == spec.name),
@@ -66,3 +69,17 @@ class Previews(Services):
             found.is_tried = found.name in unplaced
             found.unplaced.extend(unplaced.get(found.name, ()))
         return response
+
+
+def _with_stored_references(view: Tables, spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    """A copy without the secrets and configs that a deployment has yet to store. Its client checks those."""
+    copy = deepcopy(spec)
+    container, stack = copy.task_template.container_spec, spec.labels.get(STACK_LABEL)
+    for secret in [each for each in container.secrets if each.secret_id in ("", each.secret_name)]:
+        container.secrets.remove(secret)
+    for config in [each for each in container.configs if each.config_id in ("", each.config_name)]:
+        container.configs.remove(config)
+    passwords = map(view.secrets.by_name, password_secrets(spec))
+    if stack and any(each is None or each.spec.labels.get(STACK_LABEL) == stack for each in passwords):
+        copy.endpoint_spec.ClearField("routes")
+    return copy

@@ -123,7 +123,7 @@ class Services(ControlBase):
             check_ports(
                 transaction.view, service.spec, service_id=service_id, moving_routes=request.moving_routes
             )
-            _check_references(transaction.view, service.spec)
+            check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
             check_level(transaction.view, service.spec)
             restore_holds(transaction, service.spec)
@@ -170,7 +170,7 @@ class Services(ControlBase):
                 _update_runs(changed, self.now())
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
                 check_ports(view, changed.spec, service_id=current.id, moving_routes=request.moving_routes)
-            _check_references(view, changed.spec)
+            check_references(view, changed.spec)
             check_level(view, changed.spec)
             check_volumes_stay(view, current, changed.spec)
             store_changed(transaction, changed)
@@ -421,7 +421,7 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     backups.check_service(view, spec)
 
 
-def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
+def check_references(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises InvalidArgument when a secret or config does not exist under that name, or cannot be used."""
     check_passwords(view, spec)
     container = spec.task_template.container_spec
@@ -433,12 +433,7 @@ def _check_references(view: Tables, spec: pb.ServiceSpec) -> None:
         missing = [name for name, found in named if found is None or found.spec.name != name]
         if missing:
             raise InvalidArgument(f"{plural(len(missing), word)} not found: {', '.join(missing)}")
-    check_secret_variables(view, spec)
-
-
-def check_secret_variables(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument if a stored secret cannot be the variable that the spec makes of it."""
-    for reference in spec.task_template.container_spec.secrets:
+    for reference in container.secrets:
         if reference.env and (secret := view.secrets.get(reference.secret_id)):
             variable_value(reference, secret.spec.data)
 

@@ -21,7 +21,12 @@ function copies() {
     for (const row of claim.supersedes.map((node) => found.get(`${node}/${claim.name}`))) if (row) row.superseded ??= "superseded";
   }
   const claims = [...all("volume_claim").values()].filter((claim) => !claim.released);
-  for (const claim of claims) copy(claim.name, claim.node, claim.hostname).claim = claim;
+  for (const claim of claims) {
+    const row = copy(claim.name, claim.node, claim.hostname);
+    row.claim = claim;
+    // Nodes do not list their paths.
+    if (claim.name.startsWith("/")) row.exists = true;
+  }
   const byVolume = new Map();
   for (const row of found.values()) byVolume.set(row.name, [...(byVolume.get(row.name) ?? []), row]);
   for (const rows of byVolume.values()) {

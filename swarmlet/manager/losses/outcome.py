@@ -6,7 +6,7 @@ depends on the change, and hardly on the size of the swarm.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator, Set
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -25,6 +25,10 @@ from swarmlet.rules.project_files import writable_copies
 from swarmlet.rules.storage import claimable_names, written_paths
 from swarmlet.stack.tasks import Slot, slot_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables
+from swarmlet.store.volumes import ignores_claims
+
+SLOTS_MAX = 500
+"""Of one replicated service in a trial, besides one on each further node. Its other replicas are alike."""
 
 
 @dataclass
@@ -40,6 +44,8 @@ class Outcome:
     """Those of `former`."""
     successor_ids: dict[Slot, str] = field(default_factory=dict)
     """The next task of each slot that gets one. For a stopped or removed service, when it runs again."""
+    left_out: set[int] = field(default_factory=set)
+    """The numbers of the slots that take no part, beyond SLOTS_MAX."""
     ended: set[Slot] = field(default_factory=set)
     """The slots whose task has to stop, whether or not its successor finds a node."""
 
@@ -57,15 +63,26 @@ class LossTrial(Trial):
         super().__init__(now)
         self.change = change
         self.before = Tables()
+        self.outcomes: list[Outcome] = []
         view = change.view
-        self.outcomes = [each for each in _affected(change) if _may_have_data(view, each)]
-        is_needed = bool(self.outcomes or change.removed_nodes)
-        tables = (view.clusters, view.nodes, view.networks, view.services, view.volume_claims)
+        self._affected = [
+            (each, view.tasks.find("service", each.former.id) if each.former else [])
+            for each in _affected(change)
+        ]
+        is_needed = bool(self._affected or change.removed_nodes)
+        tables = (view.clusters, view.nodes, view.networks, view.volume_claims)
         self._objects: list[StoredObject] = [value for table in tables if is_needed for value in table]
-        self._tasks = list(view.tasks) if self.outcomes else []
+        self._services = list(view.services) if is_needed else []
+        self._tasks = list(view.tasks) if is_needed else []
+        self._owners = {name for name, _ in view.volume_claims.index_keys("owner")} if is_needed else set()
 
     def run(self) -> Iterator[None]:
-        yield from self._copy()
+        for outcome, tasks in self._affected:
+            if (yield from _may_have_data(outcome, tasks, self._owners)):
+                self.outcomes.append(outcome)
+                yield from self._leave_out(outcome, tasks)
+        if self.outcomes or self.change.removed_nodes:
+            yield from self._copy()
         for outcome in self.outcomes:
             for slot in slots_with_data(self.before, outcome.former) if outcome.former else ():
                 outcome.slots.append(slot)
@@ -92,24 +109,51 @@ class LossTrial(Trial):
     def successor(self, outcome: Outcome, slot: Slot) -> pb.Task | None:
         return self.view.tasks.get(outcome.successor_ids.get(slot, ""))
 
+    def _leave_out(self, outcome: Outcome, tasks: list[pb.Task]) -> Iterator[None]:
+        """Chooses the slots of a large service: first those on changed nodes, and at least one of each node."""
+        if len(tasks) <= SLOTS_MAX:
+            return
+        changed = self.change.nodes.keys() | self.change.removed_nodes.keys()
+        replicas = [task for task in tasks if task.slot and is_desired_up(task)]
+        yield
+        replicas.sort(key=lambda task: task.node_id not in changed)
+        slots: set[int] = set()
+        nodes: set[str] = set()
+        for task in replicas:
+            if len(slots) < SLOTS_MAX or task.node_id not in nodes:
+                slots.add(task.slot)
+                nodes.add(task.node_id)
+            yield
+        outcome.left_out = {task.slot for task in replicas} - slots
+
     def _copy(self) -> Iterator[None]:
         for value in self._objects:
             self._add(value)
             yield
-        own = {each.former.id for each in self.outcomes if each.former is not None}
+        own = {each.former.id: each.left_out for each in self.outcomes if each.former is not None}
         models = [model_task(pb.Service(spec=each.spec), (1, "")) for each in self.outcomes]
         names = {name for task in models for name in claimable_names(task)}
+        needs_room = any(map(_takes_room, models))
         for task in self._tasks:
-            if task.service_id in own:
+            if task.service_id in own and task.slot not in own[task.service_id]:
                 self._add(task)
                 names.update(claimable_names(task))
+            elif task.service_id in own and needs_room and is_occupying(task) and _takes_room(task):
+                self.view.tasks.put(_room_of(task))
             yield
-        needs_room = any(map(_takes_room, models))
         for task in self._tasks:
             if task.service_id not in own and (is_occupying(task) or is_desired(task)):
                 takes_room = needs_room and is_occupying(task) and _takes_room(task)
-                if takes_room or not names.isdisjoint(claimable_names(task)):
+                if not names.isdisjoint(claimable_names(task)):
                     self._add(task)
+                elif takes_room:
+                    self.view.tasks.put(_room_of(task))
+            yield
+        for service in self._services:
+            has_tasks = self.before.tasks.count("service", service.id) or service.id in own
+            has_mounts = self.change.removed_nodes and service.spec.task_template.container_spec.mounts
+            if has_tasks or has_mounts or self.before.tasks.count("one_off", service.id):
+                self._add(service)
             yield
 
     def _add(self, value: StoredObject) -> None:
@@ -145,7 +189,11 @@ class LossTrial(Trial):
             yield from self._forget_tasks(service.id)
         nodes = {node.id: node for node in view.nodes}
         tasks = view.tasks.find("service", service.id)
-        changes = task_changes(None if current is None else current.spec, spec, tasks, nodes)
+        tried = deepcopy(spec)
+        if outcome.left_out:
+            replicas = spec.mode.replicated.replicas
+            tried.mode.replicated.replicas = max(replicas - len(outcome.left_out), min(replicas, SLOTS_MAX))
+        changes = task_changes(None if current is None else current.spec, tried, tasks, nodes)
         rollout = spec.rollback_config if change.request.is_rollback else spec.update_config
         misfits = {task.id for task in changes.replaced}
         outdated = misfits if spec.name in change.specs else set()
@@ -153,7 +201,7 @@ class LossTrial(Trial):
             self.end_task(task.id)
             outcome.ended.add(slot_of(task))
             yield
-        for slot in changes.created:
+        for slot in changes.created if is_global(spec.mode) else changes.created[:SLOTS_MAX]:
             outcome.successor_ids[slot] = self.add_task(service, slot)
             yield
         for task in (*changes.kept, *changes.replaced):
@@ -280,22 +328,35 @@ def _removed_namesake(view: Tables, spec: pb.ServiceSpec) -> pb.Service | None:
     return pb.Service(id=spec.name, spec=saved, spec_version=pb.Version(index=2))
 
 
-def _may_have_data(view: Tables, outcome: Outcome) -> bool:
-    """A quick look, which spares most services the trial."""
+def _may_have_data(outcome: Outcome, tasks: list[pb.Task], owners: Set[str]) -> Generator[None, None, bool]:
+    """A quick look, which spares most services the trial. `owners` have claimed volumes without a name."""
+    yield
+    former = outcome.former
     if written_paths(pb.Task(spec=outcome.spec.task_template)):
         return True
-    former = outcome.former
-    if former is None:
+    if former is None or all(ignores_claims(s.task_template.placement) for s in (former.spec, outcome.spec)):
         return False
     model = model_task(former, (1, ""))
-    if claimable_names(model) or writable_copies(model.spec.container_spec):
+    if claimable_names(model) or writable_copies(model.spec.container_spec) or former.spec.name in owners:
         return True
-    if view.volume_claims.count("owner", (former.spec.name, 1)):
-        return True
-    return any(
-        task.status.container_status.unnamed_volumes
-        or (task.spec_version.index != former.spec_version.index and claimable_names(task))
-        for task in view.tasks.find("service", former.id)
+    for task in tasks:
+        is_older = task.spec_version.index != former.spec_version.index
+        if task.status.container_status.unnamed_volumes or (is_older and claimable_names(task)):
+            return True
+        yield
+    return False
+
+
+def _room_of(task: pb.Task) -> pb.Task:
+    """A task of no service that takes the same room on the same node, and is cheap to store."""
+    return pb.Task(
+        id=task.id,
+        node_id=task.node_id,
+        desired_state=task.desired_state,
+        status=pb.TaskStatus(state=task.status.state),
+        spec=pb.TaskSpec(resources=task.spec.resources),
+        endpoint=pb.Endpoint(ports=task.endpoint.ports),
+        assigned_generic_resources=task.assigned_generic_resources,
     )
 
 

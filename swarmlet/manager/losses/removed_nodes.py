@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired
 from swarmlet.manager.losses.change import Change
 from swarmlet.manager.losses.outcome import LossTrial
-from swarmlet.rules.volumes import describe_claimed, describe_volumes, is_moving, local_mounts
-from swarmlet.store.volumes import holders_of, is_superseded, is_unwritten, way_off_node
+from swarmlet.rules.volumes import (
+    VolumeKey,
+    describe_claimed,
+    describe_volumes,
+    is_moving,
+    local_mounts,
+    volume_argument,
+)
+from swarmlet.store.volumes import holders_of, is_superseded, is_unwritten, users_of, way_off_node
 
 
 def claims_of_removed(change: Change) -> Iterator[pb.Loss]:
@@ -26,6 +34,11 @@ def claims_of_removed(change: Change) -> Iterator[pb.Loss]:
                 what = describe_claimed(name)
                 text = f"{host} has the only current copy of the pinned {what}, whose tasks would wait"
                 remedy = way_off_node(view, claim.spec, node.id, "NODE")
+                users = users_of(view, VolumeKey(name, claim.spec.replica))
+                if not any(map(is_desired, users)):
+                    remedy += (
+                        f'. If nothing needs it: "swarmlet volume release {volume_argument(claim.spec)}"'
+                    )
                 yield pb.Loss(kind=pb.LOSS_KIND_LEFT_BEHIND, text=text, remedy=remedy)
 
 

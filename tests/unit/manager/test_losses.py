@@ -8,8 +8,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.wire import TOO_OLD
+from swarmlet.cli.losses import restarted
 from swarmlet.dashboard.stacks import cluster_of
-from swarmlet.manager.losses import losses_in_steps
+from swarmlet.manager.losses import losses_in_steps, outcome
+from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.outcome import LossTrial
 from swarmlet.rules.losses import describe_loss
 from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses
@@ -123,6 +126,42 @@ def test_dropping_the_constraint_that_holds_a_path_is_said():
     (warning,) = loss_warnings(view, specs=[with_mounts("db", path("/srv/db")).spec])
 
     assert "nothing holds service db to its path /srv/db" in warning
+
+
+def test_the_trial_copies_only_the_tasks_that_can_decide_where_the_changed_ones_go():
+    db, web = with_mounts("db", VOLUME), a_service("web", 100)
+    others = [a_task(web, slot, node_id="two") for slot in range(1, 101)]
+    view = make_store(a_cluster(), *objects_of(db, names=["data"]), web, *others).view
+
+    def copied(service):
+        trial = LossTrial(Change(view, pb.PreviewLossesRequest(specs=[restarted(service.spec)])), NOW)
+        list(trial.run())
+        return len(trial.before.tasks)
+
+    assert (copied(db), copied(web)) == (1, 0)
+
+
+def test_of_a_large_service_some_slots_are_tried_and_one_on_every_node(monkeypatch):
+    monkeypatch.setattr(outcome, "SLOTS_MAX", 3)
+    web = with_mounts("web", VOLUME, replicas=10)
+    nodes = [a_node("one", id="one"), a_node("two", id="two", availability=pb.NODE_AVAILABILITY_PAUSE)]
+    tasks = [a_task(web, n, node_id="one" if n < 10 else "two", running_since={}) for n in range(1, 11)]
+    view = make_store(a_cluster(), *nodes, web, *tasks).view
+
+    (warning,) = loss_warnings(view, specs=[restarted(web.spec)])
+
+    assert "without its volume data on two" in warning
+
+
+def test_a_volume_that_an_earlier_release_has_claimed_is_known_by_its_name_in_a_renamed_project():
+    node = a_node("one", id="one", description={"volumes": {"names": ["shop_dir-data"]}})
+    claim = pb.VolumeClaim(id="c", spec={"name": "shop_dir-data", "replica": 1, "node_id": "one"})
+    db = with_mounts("store_db", pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="store_dir-data", target="/data"))
+    view = make_store(a_cluster(), node, claim).view
+
+    (warning,) = loss_warnings(view, specs=[db.spec], stack="store", is_project=True)
+
+    assert 'write "name: shop"' in warning
 
 
 async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself():

@@ -79,7 +79,7 @@ def deploy_project(
         "resolve_image": _RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
-    claims = plan_claims(stack.services.values(), volumes, nodes)
+    claims = plan_claims(stack.services.values(), volumes, nodes, pins_paths=deployed.pins_paths)
     plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)

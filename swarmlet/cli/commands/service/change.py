@@ -224,7 +224,7 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     client = options.connect()
 
     def begin(reference: str) -> None:
-        _report(client, reference, client.update(pb.Service, reference, force), given)
+        _report(client, reference, client.update(pb.Service, reference, force, losses_shown=True), given)
 
     for_each(args, begin)
 

@@ -25,6 +25,7 @@ from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
 from swarmlet.compose.convert import Stack
+from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import Plan, make_plan
@@ -77,7 +78,7 @@ def carry_out(
         return
     Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
     for name, node in claims:
-        click.echo(f"Claiming volume {name} for {node.description.hostname}")
+        click.echo(f"Claiming {describe_claimed(name)} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
