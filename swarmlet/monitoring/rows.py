@@ -22,6 +22,7 @@ from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
+from swarmlet.rules.storage import path_names
 from swarmlet.rules.volumes import describe_mark, volume_names
 from swarmlet.store.volumes import ignores_claims
 
@@ -195,6 +196,8 @@ def task_row(task: pb.Task) -> Row:
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
         "period": task.spec.restart_policy.delay_ns / 1e9 if is_periodic_run(task) else 0,
     }
+    if paths := path_names(task):
+        row["paths"] = paths
     if task.left_volumes_on:
         row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])
     if task.HasField("job_iteration"):

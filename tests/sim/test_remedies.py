@@ -97,7 +97,18 @@ async def test_a_renamed_project_gets_a_copy_of_its_data(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"})
+@story({"mount": "./data"})
+async def test_a_second_checkout_is_refused_beside_a_stopped_project_and_warned_beside_a_running_one(user):
+    await user.run("service scale WAIT DB=0")
+    assert 'write "name: shop"' in await user.refusal(user.operator.up(project="shop-main"))
+
+    await user.run("service scale WAIT DB=1")
+    user.ledger.is_loss_allowed = True
+
+    assert 'write "name: shop"' in await user.up(project="shop-main")
+
+
+@story({"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
 async def test_another_project_of_the_same_shape_starts_empty_and_leaves_the_data_alone(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="blog", image="blog:1"))
@@ -107,6 +118,8 @@ async def test_another_project_of_the_same_shape_starts_empty_and_leaves_the_dat
     await user.up(project="shop", image="db:1")
 
     user.assert_keeps_all_rows()
+    files = user.view.services.by_name("blog_db").spec.task_template.container_spec.configs
+    assert bool(files) == user.operator.checkout.has_files
 
 
 @story({"mount": "data"}, {"mount": PATH})

@@ -50,7 +50,7 @@ def find_deployed(
         folders.setdefault(copy.name, pb.ProjectFolder()).MergeFrom(copy)
     return Deployed(
         volumes={
-            *(volume.name for volume in volumes),
+            *(volume.name for volume in volumes if not _is_only_claimed(volume, nodes)),
             *(m.source for each in containers for m in each.mounts),
         },
         sources={source: partial(_has_files, each, read_config) for source, each in references.items()},
@@ -73,6 +73,12 @@ def conflict_warnings(specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node])
                     f"written there too: {', '.join(copy.conflicts)}. For the project's version, remove the "
                     f'file in a task, and run "swarmlet service restart {users[copy.name]}"'
                 )
+
+
+def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
+    """Whether a user has chosen a node for a volume that is yet to be made, which says nothing of its kind."""
+    is_new = volume.HasField("claim") and not (volume.exists or volume.claim.uses)
+    return is_new and any(node.id == volume.node_id for node in nodes)
 
 
 def _has_files(references: Sequence[pb.ConfigReference], read_config: Callable[[str], bytes]) -> bool:

@@ -34,8 +34,8 @@ function copies() {
     for (const row of unmarked) row.current = row.exists && (row.claim || (unmarked.length === 1 && rows.length > 1));
   }
   for (const task of all("task").values()) {
-    const service = task.volumes && isThere(task) && all("service").get(task.service);
-    for (const name of service ? task.volumes : []) {
+    const service = isThere(task) && all("service").get(task.service);
+    for (const name of service ? [...(task.volumes ?? []), ...(task.paths ?? [])] : []) {
       // A task without a node waits for the claimed one.
       const nodes = task.node ? [task.node] : claims.filter((claim) => claim.name === name).map((claim) => claim.node);
       for (const node of nodes) found.get(`${node}/${name}`)?.users.add(service);

@@ -11,10 +11,11 @@ from collections.abc import Iterator
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.manager.losses.advice import how_to_claim, how_to_copy
-from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.change import Change, is_same_program, is_stopped
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.manager.scheduler.trial import model_task
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.losses import loses_data
 from swarmlet.rules.storage import Storage, claimable_names, name_for
 from swarmlet.rules.volumes import describe_claimed, is_path
 from swarmlet.store.volumes import ignores_claims
@@ -37,18 +38,29 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
         return
     specs = change.specs_after()
     stacks = {spec.labels.get(STACK_LABEL, "") for spec in specs}
-    mounted = {name for spec in specs for name in claimable_names(_first_task(spec))}
-    unused = [claim for claim in view.volume_claims if claim.spec.name not in mounted]
-    unused.sort(key=lambda claim: claim.updated_at.ToNanoseconds(), reverse=True)
+    users: dict[str, list[pb.ServiceSpec]] = {}
+    for spec in specs:
+        for name in claimable_names(_first_task(spec)) if spec.task_template.container_spec.mounts else ():
+            users.setdefault(name, []).append(spec)
+    claims = [claim for claim in view.volume_claims if not claim.spec.released]
+    claims.sort(key=lambda claim: claim.updated_at.ToNanoseconds(), reverse=True)
     for spec, name, target in new:
-        for claim in unused:
+        found = []
+        for claim in claims:
             project = _former_project(claim, change.request.stack, spec, name, target)
-            # A project that is still deployed has dropped that data on purpose, and is not this one.
-            is_plain = project == change.request.stack or (project and project not in stacks)
-            is_filled = is_plain and filled_at(view, claim.spec.name, claim.spec.node_id) is not None
-            if is_filled and not claim.spec.released:
-                yield _loss(change, spec, name, claim.spec, project)
-                break
+            if not project or filled_at(view, claim.spec.name, claim.spec.node_id) is None:
+                continue
+            mounting = users.get(claim.spec.name, [])
+            if not mounting:
+                # A project that is still deployed has dropped that data on purpose, and is not this one.
+                if project == change.request.stack or project not in stacks:
+                    found.append(_refusal(change, spec, name, claim.spec, project))
+            elif project != change.request.stack and any(is_same_program(spec, each) for each in mounting):
+                # Beside a running project, this may well be a second one, as for staging.
+                is_unused = all(map(is_stopped, mounting))
+                describe = _refusal if is_unused else _warning
+                found.append(describe(change, spec, name, claim.spec, project))
+        yield from sorted(found, key=loses_data, reverse=True)[:1]
 
 
 def _first_task(spec: pb.ServiceSpec) -> pb.Task:
@@ -80,7 +92,21 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
     return ""
 
 
-def _loss(change: Change, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str) -> pb.Loss:
+def _warning(
+    change: Change, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str
+) -> pb.Loss:
+    return pb.Loss(
+        kind=pb.LOSS_KIND_RISK,
+        service=spec.name,
+        text=f"service {spec.name} starts on the new {describe_claimed(name)}, while project {project} has "
+        f"the same service with data in {describe_claimed(old.name)}",
+        remedy=f'if {change.request.stack} is that project, write "name: {project}" at the top of the file',
+    )
+
+
+def _refusal(
+    change: Change, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str
+) -> pb.Loss:
     view, node = change.view, change.view.nodes.get(old.node_id) or pb.Node()
     is_renamed = project != change.request.stack
     keep = f'write "name: {project}" at the top of the file' if is_renamed else "mount it as before"

@@ -110,7 +110,7 @@ class LossTrial(Trial):
         return self.view.tasks.get(outcome.successor_ids.get(slot, ""))
 
     def _leave_out(self, outcome: Outcome, tasks: list[pb.Task]) -> Iterator[None]:
-        """Chooses the slots of a large service: first those on changed nodes, and at least one of each node."""
+        """Chooses the slots of a large service: first those on changed nodes, and one on every node."""
         if len(tasks) <= SLOTS_MAX:
             return
         changed = self.change.nodes.keys() | self.change.removed_nodes.keys()

@@ -284,7 +284,7 @@ _SWITCHES: tuple[tuple[str, str], ...] = (
     ("--init", "Use an init inside each service container to forward signals and reap processes"),
     ("--no-healthcheck", "Disable any container-specified HEALTHCHECK"),
     ("--no-resolve-image", "Do not query the registry to resolve image digest and supported platforms"),
-    ("--pin-volumes", "Run tasks only on the node that has their local volumes, and wait for it"),
+    ("--pin-volumes", "Run tasks only on the node with their volumes and paths, and wait for it"),
     ("--privileged", "Give extended privileges to the containers"),
     ("-q --quiet", "Suppress progress output"),
     ("--read-only", "Mount the container's root filesystem as read only"),
