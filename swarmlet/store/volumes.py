@@ -151,7 +151,7 @@ def awaited_claims(view: Tables, task: pb.Task, node_id: str) -> list[pb.VolumeC
 
 
 def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: str, target: str) -> str:
-    """Says how the data gets from that node to `target`, a hostname or a placeholder."""
+    """Says how the data gets from that node to `target`, a hostname or the placeholder NODE."""
     node, argument = view.nodes.get(node_id), volume_argument(claim)
     is_up = node is not None and node.status.state != pb.NODE_STATE_DOWN
     if is_path(claim.name):
@@ -159,6 +159,8 @@ def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: s
         return f'{copy} {target}, and run "swarmlet volume claim --force {argument} {target}"'
     if is_up:
         return f'"swarmlet volume move {argument} {target}" takes it there'
+    if target == "NODE":
+        return f'"swarmlet volume restore {argument}" restores its backup on another node'
     return f'"swarmlet volume restore --node {target} {argument}" restores its backup there'
 
 

@@ -290,8 +290,9 @@ async def test_the_data_of_a_global_service_is_copied_to_its_new_node(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data", "more_mounts": ["other:/logs"], "has_backup": True})
-async def test_a_service_with_two_volumes_comes_back_from_a_dead_host(user):
+def with_backups(user):
+    """Stands in for restic, with a backup of each volume that has all rows."""
+
     async def snapshots(*_):
         names = ("shop_data", "shop_other")
         return [
@@ -302,14 +303,55 @@ async def test_a_service_with_two_volumes_comes_back_from_a_dead_host(user):
         user.engine(node_id).volumes[mounts[0].source] = Copy(user.ledger.rows)
         user.engine(node_id).changed()
 
+    return mock.patch.multiple(Restic, snapshots=snapshots, run=restore)
+
+
+@story({"mount": "data", "has_backup": True})
+async def test_a_volume_is_restored_before_its_dead_node_is_removed(user):
     await user.operator.lose_node()
-    with mock.patch.multiple(Restic, snapshots=snapshots, run=restore):
+    said = await user.refusal(user.operator.command("node rm --uninstall WAIT w0"))
+
+    with with_backups(user):
+        await user.follow(said)
+    await user.run("node rm --uninstall WAIT w0")
+
+    user.assert_keeps_all_rows()
+
+
+@story({"mount": "data"}, {"mount": PATH})
+async def test_the_data_on_a_dead_node_is_given_up_for_another_mount(user):
+    await user.operator.lose_node()
+    said = await user.refusal(user.operator.up(mount="other"))
+
+    user.ledger.is_loss_allowed = True
+    await user.follow(said)
+    user.ledger.is_loss_allowed = True
+
+    await user.up(mount="other")
+
+
+@story({"mount": "data", "more_mounts": ["other:/logs"], "has_backup": True})
+async def test_a_service_with_two_volumes_comes_back_from_a_dead_host(user):
+    await user.operator.lose_node()
+    with with_backups(user):
         said = await user.run("volume restore WAIT shop_data")
         shown = await user.run("service ps --no-trunc DB")
         await user.follow(way(said, "is there too"))
 
     assert "volume restore --node w1 shop_other" in shown
     user.assert_keeps_all_rows()
+
+
+@story({"settings": {"mode": "global"}, "constraint": LABEL})
+async def test_a_global_service_gets_a_name_for_its_anonymous_volume(user):
+    assert "mount a named volume there" in await user.refusal(user.operator.up(image="db:2"))
+    said = await user.refusal(user.operator.up(image="db:2", mount="data"))
+
+    await user.follow(way(said, "copy the data"))
+    # A global service cannot be stopped, so what it writes after the copy stays behind.
+    await user.up(image="db:2", mount="data")
+
+    assert user.ledger.rows.startswith(b"row 1\n")
 
 
 # ---- second writers

@@ -76,7 +76,7 @@ def conflict_warnings(specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node])
 
 
 def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
-    """Whether a user has chosen a node for a volume that is yet to be made, which says nothing of its kind."""
+    """Whether a user has only chosen a node for a new volume, which says nothing of its kind."""
     is_new = volume.HasField("claim") and not (volume.exists or volume.claim.uses)
     return is_new and any(node.id == volume.node_id for node in nodes)
 
