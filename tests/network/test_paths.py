@@ -172,6 +172,9 @@ def test_data_folders_and_projects_are_renamed_as_the_refusals_say(lab, tmp_path
 
     (folder / "site").rename(folder / "www")
     write(folder, {"compose.yaml": NOTES.format(source="./www")})
+    # A volume that only has the new name is not taken for the data.
+    lab.lab("exec", node_of(lab, "notes_app"), "--", "docker", "volume", "create", "notes_dir-www")
+    lab.until(lambda: "notes_dir-www" in lab.swarmlet("volume", "ls", "-q"), "the empty volume")
     follow(up(lab, folder, fails=True))
     up(lab, folder)
     assert inside("notes_app", "echo 2 >>/notes/rows; cat /notes/rows") == ["1", "2"]

@@ -319,15 +319,15 @@ async def test_a_volume_is_restored_before_its_dead_node_is_removed(user):
 
 
 @story({"mount": "data"}, {"mount": PATH})
-async def test_the_data_on_a_dead_node_is_given_up_for_another_mount(user):
+async def test_data_gets_a_new_name_once_its_node_is_back(user):
     await user.operator.lose_node()
-    said = await user.refusal(user.operator.up(mount="other"))
+    assert "until w0 is back" in await user.refusal(user.operator.up(mount="other"))
 
-    user.ledger.is_loss_allowed = True
-    await user.follow(said)
-    user.ledger.is_loss_allowed = True
-
+    await user.operator.bring_back()
+    await user.follow(way(await user.refusal(user.operator.up(mount="other")), "stop it"))
     await user.up(mount="other")
+
+    user.assert_keeps_all_rows()
 
 
 @story({"mount": "data", "more_mounts": ["other:/logs"], "has_backup": True})

@@ -72,7 +72,7 @@ class User:
 
     async def follow(self, text, *, node="w1"):
         """Runs the commands that the text quotes, in their order. A user would choose `node` for NODE."""
-        commands = re.findall(r'"((?:swarmlet|tar) [^"]+)"', text)
+        commands = re.findall(r'"((?:swarmlet|ssh) [^"]+)"', text)
         assert commands
         for command in commands:
             command = command.replace("NODE", node)
@@ -94,8 +94,8 @@ class User:
 
     async def _pipe(self, source, target):
         """The command `volume import` needs a thread, so this makes its call."""
-        if source[0] == "tar":
-            data = self.engine("w0").paths[source[2]].data
+        if source[0] == "ssh":
+            data = self.engine(source[1]).paths[source[4]].data
         else:
             await self.run(f"{' '.join(source[1:])} --output FILE.tar")
             data = self.operator.read("FILE.tar")

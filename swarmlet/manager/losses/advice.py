@@ -27,7 +27,8 @@ def how_to_copy(view: Tables, old: str, old_node_id: str, new: str, new_node_id:
         return f"copy the data to {new} on {target}, and say so with {how_to_claim(view, new, new_node_id)}"
     receive = f"swarmlet volume import --node {target} {new} -"
     if is_path(old):
-        copy = f'copy the data on {source} with "tar -C {shlex.quote(old)} -cf - . | {receive}"'
+        pack = f"tar -C {shlex.quote(old)} -cf - ."
+        copy = f'copy the data with "ssh {source} {shlex.quote(pack)} | {receive}"'
     else:
         copy = f'copy the data with "swarmlet volume export --node {source} {old} | {receive}"'
     if new in (view.nodes.get(new_node_id) or pb.Node()).description.volumes.names:

@@ -231,9 +231,8 @@ class _Comparison:
             return "that data stays there"
         if data.is_unnamed and not new_name:
             return "keep the service's name, or mount a named volume there and copy the data into it"
-        if data.key is not None and (node is None or node.status.state == pb.NODE_STATE_DOWN):
-            release = f"swarmlet volume release {volume_argument(data.key)}"
-            return f'keep that mount; or give the data up with "{release}"'
+        if data.node_id and (node is None or node.status.state == pb.NODE_STATE_DOWN):
+            return f"keep that mount until {self._host(data)} is back, or the data is restored elsewhere"
         if not new_name:
             return "keep that mount. If the data is another service's, first deploy the mount as read-only"
         copy = how_to_copy(self.view, data.name, data.node_id, new_name, data.node_id)
