@@ -65,6 +65,8 @@ class Liveness:
         self._deadlines: dict[str, float] = {}
         self._restarting: set[str] = set()
         """Nodes whose deadline is the end of their restart's grace period."""
+        self._heard: set[str] = set()
+        """Nodes that have given a sign of life since this manager began to lead."""
         self._suspects_own_link = False
         self._excused: dict[str, datetime] = {}
         """Nodes that have more time because most were silent, with the time of their last heartbeat."""
@@ -84,6 +86,10 @@ class Liveness:
 
     def begin(self) -> None:
         """Starts the grace period of every stored node; called when this manager begins to lead."""
+        self._heard.clear()
+        self._restart_deadlines()
+
+    def _restart_deadlines(self) -> None:
         at = self._clock.time()
         grace_seconds = self.grace_seconds + RETURN_SECONDS * len(self._store.view.nodes)
         if any(map(restart_grace_seconds, self._store.view.nodes.find("manager", True))):
@@ -108,6 +114,7 @@ class Liveness:
         has_long_deadline = node_id in self._restarting or node_id in self._excused
         is_watched = node_id in self._deadlines and not has_long_deadline
         self._restarting.discard(node_id)
+        self._heard.add(node_id)
         if (silent_since := self._excused.pop(node_id, None)) is not None:
             self._gaps[node_id] = _gap(silent_since, self._now())
             self._end_suspicion()
@@ -132,6 +139,7 @@ class Liveness:
         """Forgets a node that was removed from the cluster, or is DOWN."""
         self._deadlines.pop(node_id, None)
         self._restarting.discard(node_id)
+        self._heard.discard(node_id)
         self._excused.pop(node_id, None)
         self._gaps.pop(node_id, None)
 
@@ -202,7 +210,7 @@ class Liveness:
             if loop.time() - due > self._period_seconds():
                 # The nodes have lost their sessions meanwhile, and come back one after the other.
                 log.warning("the dispatcher was delayed; nodes get their full grace period again")
-                self.begin()
+                self._restart_deadlines()
                 continue
             at = self._clock.time()
             # Timers come first when the loop is late: what nodes have said by now is read after them.
@@ -219,13 +227,17 @@ class Liveness:
         await asyncio.gather(*(self._expire_node(node_id) for node_id in late))
 
     def _excuse_if_most_are_silent(self, at: float) -> None:
-        """Extends the deadlines of the silent nodes if they are more than half of all."""
+        """Extends the deadlines of the silent nodes if they are more than half of all.
+
+        Nodes that this leader has never heard say nothing about its link: after a restore, they are all gone.
+        """
         extension_seconds = MOST_SILENT_SECONDS - self.grace_seconds
         nodes = filter(None, map(self._store.view.nodes.get, self._deadlines))
         expected = [node.id for node in nodes if not restart_grace_seconds(node)]
         # Heartbeats are not in step, so the deadlines of the others are up to a period later.
         overdue = at + self.grace_seconds / 2
-        silent = [each for each in expected if each in self._excused or self._deadlines[each] <= overdue]
+        heard = (each for each in expected if each in self._heard)
+        silent = [each for each in heard if each in self._excused or self._deadlines[each] <= overdue]
         if extension_seconds <= 0 or len(silent) < 2 or 2 * len(silent) <= len(expected):
             return
         self._suspects_own_link = True

@@ -293,6 +293,27 @@ def test_a_node_that_says_nothing_is_down_after_three_periods() -> None:
     assert run_virtually(wait) == pytest.approx(3.0, abs=0.01)
 
 
+@pytest.mark.parametrize(("were_heard", "seconds"), [(True, 30.0), (False, 3.0)])
+def test_a_leader_waits_longer_for_most_nodes_only_if_it_has_heard_them_before(were_heard, seconds) -> None:
+    nodes = [a_node(), a_node()]
+    store = make_store(*nodes)
+
+    async def wait() -> float:
+        loop = asyncio.get_running_loop()
+        liveness = Liveness(store, now=lambda: NOW, period_seconds=lambda: 1.0)
+        liveness.begin()
+        for node in nodes if were_heard else ():
+            liveness.record_heartbeat(node.id, 1.0)
+        running = asyncio.create_task(liveness.run())
+        began = loop.time()
+        await store.until(lambda: all(_state(store, node.id) == pb.NODE_STATE_DOWN for node in nodes))
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        return loop.time() - began
+
+    assert run_virtually(wait) == pytest.approx(seconds, abs=0.01)
+
+
 async def test_every_leader_waits_for_a_node_that_has_announced_its_restart() -> None:
     restarting, silent = a_node("restarting"), a_node("silent")
     restarting.description.departure.restart_grace_ns = 3600 * 10**9
