@@ -81,8 +81,8 @@ def assert_is_whole(node, release):
 def lost(stored, current, path=""):
     """The paths of the stored values that are missing or different now; new keys do not count."""
     if isinstance(stored, dict) and isinstance(current, dict):
-        # A scheduled job's status follows the clock.
-        keys = stored.keys() - {"Version", "UpdatedAt", "JobStatus"}
+        # The statuses of scheduled jobs, followed images and backups follow the clock.
+        keys = stored.keys() - {"Version", "UpdatedAt", "JobStatus", "FollowStatus", "BackupStatus"}
         return [each for key in keys for each in lost(stored[key], current.get(key), f"{path}.{key}")]
     if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
         return [each for pair in zip(stored, current, strict=True) for each in lost(*pair, f"{path}[]")]
