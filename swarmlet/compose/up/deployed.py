@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from swarmlet.api import pb
-from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
+from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL
 from swarmlet.compose.up.folders import has_packed_files
 from swarmlet.rules.project_files import folder_names
 
@@ -26,6 +26,7 @@ class Deployed:
     """The claimed volumes without a name, by service and target."""
     obstacle: str = ""
     """Why writable folders cannot be volumes with the project's files yet; empty if they can."""
+    pins_paths: bool = False
 
 
 def find_deployed(
@@ -49,13 +50,14 @@ def find_deployed(
         folders.setdefault(copy.name, pb.ProjectFolder()).MergeFrom(copy)
     return Deployed(
         volumes={
-            *(volume.name for volume in volumes),
+            *(volume.name for volume in volumes if not _is_only_claimed(volume, nodes)),
             *(m.source for each in containers for m in each.mounts),
         },
         sources={source: partial(_has_files, each, read_config) for source, each in references.items()},
         folders=folders,
         unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
         obstacle=_obstacle(nodes, feature_level),
+        pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
     )
 
 
@@ -71,6 +73,12 @@ def conflict_warnings(specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node])
                     f"written there too: {', '.join(copy.conflicts)}. For the project's version, remove the "
                     f'file in a task, and run "swarmlet service restart {users[copy.name]}"'
                 )
+
+
+def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
+    """Whether a user has only chosen a node for a new volume, which says nothing of its kind."""
+    is_new = volume.HasField("claim") and not (volume.exists or volume.claim.uses)
+    return is_new and any(node.id == volume.node_id for node in nodes)
 
 
 def _has_files(references: Sequence[pb.ConfigReference], read_config: Callable[[str], bytes]) -> bool:

@@ -33,6 +33,7 @@ from swarmlet.control.operations.volume_moves import (
     begin_replacement,
     check_replacement,
     kept_name,
+    starting_services,
 )
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
@@ -189,8 +190,8 @@ class Restores:
     async def _put_in_place(self, plan: Plan, move_id: str) -> pb.RestoreVolumeResponse:
         users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
         kept = await (self._replace(plan, move_id) if plan.is_claimed else self._install(plan))
-        service_ids = sorted({task.service_id for task in users})
-        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids)
+        service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
+        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
 
     async def _await_database(self, plan: Plan, result: pb.RestoreVolumeResponse) -> None:
         """Waits until a database that was started again answers, and notes in the result if it does not."""

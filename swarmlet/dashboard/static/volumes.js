@@ -21,7 +21,12 @@ function copies() {
     for (const row of claim.supersedes.map((node) => found.get(`${node}/${claim.name}`))) if (row) row.superseded ??= "superseded";
   }
   const claims = [...all("volume_claim").values()].filter((claim) => !claim.released);
-  for (const claim of claims) copy(claim.name, claim.node, claim.hostname).claim = claim;
+  for (const claim of claims) {
+    const row = copy(claim.name, claim.node, claim.hostname);
+    row.claim = claim;
+    // Nodes do not list their paths.
+    if (claim.name.startsWith("/")) row.exists = true;
+  }
   const byVolume = new Map();
   for (const row of found.values()) byVolume.set(row.name, [...(byVolume.get(row.name) ?? []), row]);
   for (const rows of byVolume.values()) {
@@ -29,8 +34,8 @@ function copies() {
     for (const row of unmarked) row.current = row.exists && (row.claim || (unmarked.length === 1 && rows.length > 1));
   }
   for (const task of all("task").values()) {
-    const service = task.volumes && isThere(task) && all("service").get(task.service);
-    for (const name of service ? task.volumes : []) {
+    const service = isThere(task) && all("service").get(task.service);
+    for (const name of service ? [...(task.volumes ?? []), ...(task.paths ?? [])] : []) {
       // A task without a node waits for the claimed one.
       const nodes = task.node ? [task.node] : claims.filter((claim) => claim.name === name).map((claim) => claim.node);
       for (const node of nodes) found.get(`${node}/${name}`)?.users.add(service);
