@@ -272,6 +272,25 @@ async def test_a_one_shot_service_runs_again_only_after_a_dependency_has_changed
 
 
 @story
+async def test_a_gap_of_a_dependency_does_not_run_a_one_shot_service_again(shop):
+    shop.services["db"] = {
+        "volumes": ["other:/data"],
+        "deploy": {"placement": {"constraints": ["node.role==worker"]}},
+    }
+    await shop.up("--allow-data-loss", db="ok:1")
+    (db,) = shop.tasks("db")
+    others = [name for name in shop.world.hosts if name != db.node_id]
+
+    shop.world.cut_off(db.node_id, others)
+    assert await shop.world.until(lambda: shop._view.tasks.get(db.id).may_return, 30)
+    await shop.up("--dry-run", "--exit-code")
+
+    shop.world.reconnect(db.node_id, others)
+    assert await shop.world.until(lambda: not shop._view.tasks.get(db.id).may_return, 30)
+    await shop.up("--dry-run", "--exit-code")
+
+
+@story
 async def test_up_takes_the_flags_of_compose(shop):
     await shop.up("--force-recreate", "web")
     assert shop.started == ["web", "web"]

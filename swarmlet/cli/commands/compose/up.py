@@ -11,6 +11,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
+from swarmlet.api.taskstate import has_run
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
@@ -118,7 +119,10 @@ def _run_again(plan: Plan, tasks: Sequence[pb.Task], forced: Container[str]) -> 
     Their age counts, so that a deployment that has ended between the two is completed by the next.
     """
     by_age = sorted(tasks, key=lambda task: task.created_at.ToNanoseconds())
-    newest = {task.service_name: task for task in by_age if not task.one_off}
+    # While a task may return from a gap, the one that waits to replace it is no reason to run anything.
+    awaited = {task.service_name for task in tasks if task.may_return}
+    counted = (task for task in by_age if has_run(task) or task.service_name not in awaited)
+    newest = {task.service_name: task for task in counted if not task.one_off}
     changes, started = {change.key: change for change in plan.services}, dict[str, float]()
     for change in map(changes.__getitem__, plan.stack.services):
         task = newest.get(change.spec.name, pb.Task())
