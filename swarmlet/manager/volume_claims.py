@@ -14,7 +14,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
 from swarmlet.manager.orchestrator.tasks import age_order, stop
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.rules.project_files import folder_names
@@ -38,6 +38,7 @@ from swarmlet.store.volumes import (
     record_uses,
     users_of,
     write_claim,
+    writers_of,
     written_copies,
 )
 from swarmlet.store.watch import Change
@@ -76,10 +77,10 @@ class VolumeClaims:
             case str(name):
                 claims = view.volume_claims.find("name", name)
                 reconciled = filter(None, (_reconcile_claim(view, c) for c in claims))
+                uses = [*_new_uses(view, name), *_ended_uses(view, name, now)]
                 if is_path(name):
-                    return Plan([*reconciled, *_path_adoptions(view, name), *_new_uses(view, name)])
-                folder = _gather_folder(view, name, now)
-                return Plan([*reconciled, *_adoptions(view, name), *folder, *_new_uses(view, name)])
+                    return Plan([*reconciled, *_path_adoptions(view, name), *uses])
+                return Plan([*reconciled, *_adoptions(view, name), *_gather_folder(view, name, now), *uses])
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
                 slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
@@ -136,6 +137,22 @@ def _new_uses(view: Tables, name: str) -> Iterator[Edit]:
             key = VolumeKey(name, claim.spec.replica)
             if key in claimable_keys(view, task):
                 yield edit(record_uses)(key, task)
+
+
+def _ended_uses(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
+    """Notes when the writers of each claim stop. Their tasks may be deleted right after that."""
+    writers = writers_of(view, name)
+    awaited = {task.node_id for task in writers}
+    running = {task.node_id for task in writers if is_running(task)}
+    for claim in view.volume_claims.find("name", name):
+        node = view.nodes.get(claim.spec.node_id)
+        # While its node is lost, the claim's time of update tells which namesake has joined since.
+        if not claim.uses or node is None or node.status.state != pb.NODE_STATE_READY or is_moving(claim):
+            continue
+        if claim.HasField("unused_since"):
+            yield from [_set_unused(claim.id, None)] if node.id in running else ()
+        elif awaited.isdisjoint({"", node.id}):
+            yield _set_unused(claim.id, now)
 
 
 def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
@@ -209,6 +226,16 @@ def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id
     node = tx.get(pb.Node, node_id)
     if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
         write_claim(tx, key, node, has_data=True)
+
+
+@edit
+def _set_unused(tx: Transaction, claim_id: str, since: datetime | None) -> None:
+    if (claim := tx.get(pb.VolumeClaim, claim_id)) is not None:
+        with tx.edit(claim) as changed:
+            if since is None:
+                changed.ClearField("unused_since")
+            else:
+                changed.unused_since.FromDatetime(since)
 
 
 @edit

@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import is_running
+from swarmlet.api.taskstate import is_desired, is_running
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names, is_folder
 from swarmlet.rules.storage import Storage, name_for, path_names, storages, unnamed_storages
@@ -167,6 +167,18 @@ def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: s
 def users_of(view: Tables, key: VolumeKey) -> list[pb.Task]:
     """The tasks, also ended ones, that follow the claim of this volume."""
     return [task for task in view.tasks.find("local_volume", key.name) if key in claimable_keys(view, task)]
+
+
+def writers_of(view: Tables, name: str) -> list[pb.Task]:
+    """The tasks that may write to the volume or path, or will once they start."""
+    return [
+        task
+        for task in filter(is_desired, view.tasks.find("local_volume", name))
+        if any(
+            not mount.read_only and name_for(task, Storage.of(mount)) == name
+            for mount in task.spec.container_spec.mounts
+        )
+    ]
 
 
 def is_serving(view: Tables, task: pb.Task) -> bool:

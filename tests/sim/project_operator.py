@@ -304,7 +304,16 @@ class ProjectOperator(Operator):
     def _repository(self) -> AbstractContextManager[object]:
         """Stands in for restic, and keeps what it is given to save."""
 
-        async def run(*_: object, node_id: str = "", mounts: Sequence[pb.Mount] = (), **__: object) -> bytes:
+        async def run(
+            _: Restic,
+            words: Sequence[str],
+            *,
+            node_id: str = "",
+            mounts: Sequence[pb.Mount] = (),
+            **__: object,
+        ) -> bytes:
+            if words[0] == "snapshots":
+                return b"[]"
             await asyncio.sleep(COPY_SECONDS)
             for mount in mounts:
                 volumes = cast(DatabaseEngine, self.world.hosts[node_id].engine).volumes

@@ -65,6 +65,56 @@ async def test_a_copy_that_was_made_while_the_service_ran_is_made_again(user):
 
 
 @story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
+async def test_an_early_copy_is_still_refused_once_the_service_is_stopped_or_down(user):
+    new = RENAMES[user.operator.checkout.mount]
+    await user.follow(way(await user.refusal(user.operator.up(mount=new)), "copy the data"))
+    user.ledger.write()
+
+    await user.run("service scale WAIT DB=0")
+    assert "was copied while" in await user.refusal(user.operator.up(mount=new))
+    await user.run("stack rm shop")
+    said = await user.refusal(user.operator.up(mount=new))
+    assert "was copied while" in said
+
+    await user.follow(said)
+    await user.up(mount=new)
+
+    user.assert_keeps_all_rows()
+
+
+@story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
+async def test_the_original_of_a_copy_is_refused_after_the_project_was_down(user):
+    old = user.operator.checkout.mount
+    await user.follow(way(await user.refusal(user.operator.up(mount=RENAMES[old])), "stop it"))
+    await user.up(mount=RENAMES[old])
+    user.ledger.write()
+    await user.run("stack rm shop")
+
+    said = await user.refusal(user.operator.up(mount=old))
+    assert "without the newer data" in said
+    await user.follow(said)
+    await user.up(mount=old)
+    await user.run("stack rm shop")
+    await user.up(mount=old)
+
+    user.assert_keeps_all_rows()
+
+
+@story({"mount": "data"}, {"mount": "./data"})
+async def test_a_project_that_gets_its_first_name_back_is_refused_its_old_data(user):
+    await user.run("stack rm shop")
+    await user.follow(way(await user.refusal(user.operator.up(project="store")), "copy the data"))
+    await user.up(project="store")
+    await user.run("stack rm store")
+
+    assert 'write "name: store"' in await user.refusal(user.operator.up(project="shop"))
+
+    await user.up("--allow-data-loss", project="shop")
+    await user.run("stack rm shop")
+    await user.up(project="shop")
+
+
+@story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
 async def test_data_is_copied_to_a_new_name_after_the_project_was_down(user):
     new = RENAMES[user.operator.checkout.mount]
     await user.run("stack rm shop")

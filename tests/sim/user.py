@@ -23,7 +23,7 @@ def story(*places):
             async with deployed(directory, **files) as operator:
                 try:
                     await test(User(operator))
-                    assert operator.world.invariants.violations == []
+                    assert not operator.world.invariants.violations, operator.world.invariants.violations
                 except AssertionError as error:
                     raise AssertionError("\n".join([*operator.story, str(error)])) from error
 

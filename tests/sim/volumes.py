@@ -16,6 +16,7 @@ from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound
 from swarmlet.rules.volumes import volume_names
 from swarmlet.runtime.base import TaskRejected
 from tests.sim.engine import Engine
+from tests.sim.hosts import EPOCH
 from tests.simulated import Behaviour, _SimulatedTask
 
 COPY_SECONDS = 1.0
@@ -96,7 +97,7 @@ class VolumeEngine(Engine):
                     while not (await anext(inputs)).commit:
                         pass
                 self._check_is_new(call)
-                now_ns = int(asyncio.get_running_loop().time() * 1e9)
+                now_ns = int((EPOCH.timestamp() + asyncio.get_running_loop().time()) * 1e9)
                 self.volumes[name] = Copy(data, call.move_id, imported_ns=0 if call.move_id else now_ns)
             case "remove":
                 if call.move_id in ("", self._unused(name).move_id):

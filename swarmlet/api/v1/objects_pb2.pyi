@@ -3510,6 +3510,7 @@ class VolumeClaim(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
     CHOSEN_AT_FIELD_NUMBER: _builtins.int
+    UNUSED_SINCE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
@@ -3541,6 +3542,10 @@ class VolumeClaim(_message.Message):
     def chosen_at(self) -> _timestamp_pb2.Timestamp:
         """Of a path: when a user said that this node has its data."""
 
+    @_builtins.property
+    def unused_since(self) -> _timestamp_pb2.Timestamp:
+        """When the last task that wrote to it was told to stop; unset while one runs. A copy from before is stale."""
+
     def __init__(
         self,
         *,
@@ -3556,10 +3561,11 @@ class VolumeClaim(_message.Message):
         owner: Global___UnnamedVolume | None = ...,
         uses: _abc.Iterable[Global___VolumeUse] | None = ...,
         chosen_at: _timestamp_pb2.Timestamp | None = ...,
+        unused_since: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

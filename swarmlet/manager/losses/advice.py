@@ -9,6 +9,7 @@ from swarmlet.api import pb
 from swarmlet.rules.volumes import SHARED, VolumeKey, is_path, volume_argument
 from swarmlet.store.tables import Tables
 
+COPIED_EARLY = "was copied while it was still in use"
 NO_DATA = "--pin-volumes=false (pin_volumes: false) says that it does not matter"
 
 

@@ -7,6 +7,7 @@ a new name, and the way back after a start on an empty volume, but not the way b
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import PurePosixPath
@@ -15,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_run, is_desired, is_running
-from swarmlet.manager.losses.advice import NO_DATA, how_to_copy, how_to_pin, how_to_stop
+from swarmlet.manager.losses.advice import COPIED_EARLY, NO_DATA, how_to_copy, how_to_pin, how_to_stop
 from swarmlet.manager.losses.change import is_stopped
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import Data, SlotData, filled_at
@@ -213,13 +214,15 @@ class _Comparison:
         else:
             # The target has changed too. Only a copy that a user has made can stand for the data then.
             candidates = [name for name in added if filled_at(self.view, name, node_id)]
-        for name in candidates:
-            if self._is_fit_to_go_on(data, name, node_id) and not self._is_stale_copy(slot, name, node_id):
+        fit = [name for name in candidates if self._is_fit_to_go_on(data, name, node_id)]
+        for name in fit:
+            if not self._is_stale_copy(slot, data, name, node_id):
                 return self._goes_on(data, name, node_id)
         gets = f"would get {new} at" if new is not None else "would have no mount at"
         whose = f" of service {self.former.name}" if self.is_renamed else ""
         old = f"a {data}" if data.is_unnamed else data
         text = f"service {self.name} {gets} {data.target}, without the data in {old}{whose}"
+        text += f", which {COPIED_EARLY}" if fit else ""
         if new is not None:
             added = [new.source] if new.source in claimable_names(task) and new.source != data.name else []
         remedy = self._how_to_take_along(slot, data, added[0] if len(added) == 1 else "")
@@ -245,13 +248,15 @@ class _Comparison:
         new_at = filled_at(self.view, name, node_id)
         return new_at is not None and new_at >= (filled_at(self.view, data.name, data.node_id) or 0)
 
-    def _is_stale_copy(self, slot: SlotData, name: str, node_id: str) -> bool:
+    def _is_stale_copy(self, slot: SlotData, data: Data, name: str, node_id: str) -> bool:
         """Whether a user has just made this copy, while the task went on writing to the original."""
         was_used = any(claim.uses for claim in self.view.volume_claims.find("name", name)) or any(
             map(has_run, self.view.tasks.find("local_volume", name))
         )
         can_stop = is_running(slot.task) and self.former.mode.HasField("replicated")
-        return can_stop and not was_used and bool(filled_at(self.view, name, node_id))
+        claim = self.view.volume_claims.get(data.key.claim_id) if data.key is not None else None
+        written_until = math.inf if can_stop else (claim or pb.VolumeClaim()).unused_since.ToNanoseconds()
+        return not was_used and 0 < (filled_at(self.view, name, node_id) or 0) < written_until
 
     # ---- words
 

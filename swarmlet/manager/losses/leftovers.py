@@ -1,7 +1,8 @@
 """Data that a project has left behind, and would now start without.
 
 After `compose down` no service says where the data is, but its claim still says who has used it. So a new
-name of a volume, a data folder or the project's folder is noticed at the next `compose up`.
+name of a volume, a data folder or the project's folder is noticed at the next `compose up`, and so is the
+return to a name whose data has been copied elsewhere since.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.manager.losses.advice import how_to_claim, how_to_copy
+from swarmlet.manager.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
 from swarmlet.manager.losses.change import Change, is_same_program, is_stopped
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.manager.scheduler.trial import model_task
@@ -18,11 +19,12 @@ from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.losses import loses_data
 from swarmlet.rules.storage import Storage, claimable_names, name_for
 from swarmlet.rules.volumes import describe_claimed, is_path
-from swarmlet.store.volumes import ignores_claims
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import ignores_claims, writers_of
 
 
 def forgotten_data(change: Change) -> Iterator[pb.Loss]:
-    """Yields each new volume or path of a project's new services that has a filled, unused predecessor."""
+    """Yields each volume or path of a project's new services that lacks the data of an unused predecessor."""
     view = change.view
     new = [
         (spec, name, target)
@@ -32,7 +34,7 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
         and spec.name not in change.renamed
         and not ignores_claims(spec.task_template.placement)
         for name, target in _written(spec)
-        if not view.nodes.count("volume", name) and not view.volume_claims.count("name", name)
+        if not writers_of(view, name)
     ]
     if not new:
         return
@@ -46,21 +48,48 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
     claims.sort(key=lambda claim: claim.updated_at.ToNanoseconds(), reverse=True)
     for spec, name, target in new:
         found = []
-        for claim in claims:
+        is_new = _is_new(view, name)
+        for claim in (each for each in claims if each.spec.name != name):
             project = _former_project(claim, change.request.stack, spec, name, target)
             if not project or filled_at(view, claim.spec.name, claim.spec.node_id) is None:
+                continue
+            if not (is_new or _is_early_copy(view, name, claim) or _was_succeeded(view, name, claim)):
                 continue
             mounting = users.get(claim.spec.name, [])
             if not mounting:
                 # A project that is still deployed has dropped that data on purpose, and is not this one.
                 if project == change.request.stack or project not in stacks:
-                    found.append(_refusal(change, spec, name, claim.spec, project))
+                    found.append(_refusal(change, spec, name, claim, project))
             elif project != change.request.stack and any(is_same_program(spec, each) for each in mounting):
                 # Beside a running project, this may well be a second one, as for staging.
-                is_unused = all(map(is_stopped, mounting))
-                describe = _refusal if is_unused else _warning
-                found.append(describe(change, spec, name, claim.spec, project))
+                if all(map(is_stopped, mounting)):
+                    found.append(_refusal(change, spec, name, claim, project))
+                elif is_new:
+                    found.append(_warning(change, spec, name, claim.spec, project))
         yield from sorted(found, key=loses_data, reverse=True)[:1]
+
+
+def _is_new(view: Tables, name: str) -> bool:
+    return not view.nodes.count("volume", name) and not view.volume_claims.count("name", name)
+
+
+def _copied_at(view: Tables, name: str) -> int:
+    """When a user has last put data there, in nanoseconds; 0 if nobody has."""
+    node_ids = {claim.spec.node_id for claim in view.volume_claims.find("name", name)}
+    node_ids.update(node.id for node in view.nodes.find("volume", name))
+    return max((filled_at(view, name, node_id) or 0 for node_id in node_ids), default=0)
+
+
+def _is_early_copy(view: Tables, name: str, other: pb.VolumeClaim) -> bool:
+    """Whether no task has used it since a user filled it, while tasks went on writing to the other."""
+    was_used = any(claim.uses for claim in view.volume_claims.find("name", name))
+    return not was_used and 0 < _copied_at(view, name) < other.unused_since.ToNanoseconds()
+
+
+def _was_succeeded(view: Tables, name: str, other: pb.VolumeClaim) -> bool:
+    """Whether a user has filled the other after the last use of this one, and tasks have used that."""
+    ends = [claim.unused_since.ToNanoseconds() for claim in view.volume_claims.find("name", name)]
+    return bool(other.uses) and _copied_at(view, other.spec.name) > max([*ends, _copied_at(view, name)])
 
 
 def _first_task(spec: pb.ServiceSpec) -> pb.Task:
@@ -104,21 +133,21 @@ def _warning(
     )
 
 
-def _refusal(
-    change: Change, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str
-) -> pb.Loss:
-    view, node = change.view, change.view.nodes.get(old.node_id) or pb.Node()
+def _refusal(change: Change, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str) -> pb.Loss:
+    view, old = change.view, claim.spec
+    node = view.nodes.get(old.node_id) or pb.Node()
     is_renamed = project != change.request.stack
     keep = f'write "name: {project}" at the top of the file' if is_renamed else "mount it as before"
     copy = how_to_copy(view, old.name, old.node_id, name, old.node_id)
-    is_fit = node.status.state == pb.NODE_STATE_READY and node_matches(
-        spec.task_template.placement.constraints, node
-    )
-    return pb.Loss(
-        kind=pb.LOSS_KIND_EMPTY_VOLUME,
-        service=spec.name,
-        text=f"service {spec.name} would start on the new {describe_claimed(name)}, without the data that "
-        f"project {project} has left in {describe_claimed(old.name)} on {old.hostname}",
-        remedy=f"to go on with that data, {keep}; or {copy}. To start empty, run "
-        f"{how_to_claim(view, name, old.node_id if is_fit else '')}",
-    )
+    left = f"that project {project} has left in {describe_claimed(old.name)} on {old.hostname}"
+    remedy = f"to go on with that data, {keep}; or {copy}"
+    if _is_new(view, name):
+        constraints = spec.task_template.placement.constraints
+        is_fit = node.status.state == pb.NODE_STATE_READY and node_matches(constraints, node)
+        text = f"the new {describe_claimed(name)}, without the data {left}"
+        remedy += f". To start empty, run {how_to_claim(view, name, old.node_id if is_fit else '')}"
+    else:
+        text = f"{describe_claimed(name)}, without the newer data {left}"
+        text += f", which {COPIED_EARLY}" if _is_early_copy(view, name, claim) else ""
+    text = f"service {spec.name} would start on {text}"
+    return pb.Loss(kind=pb.LOSS_KIND_EMPTY_VOLUME, service=spec.name, text=text, remedy=remedy)
