@@ -63,7 +63,7 @@ services:
       backup: {cron: "0 3 * * *", database: postgres}
 
   redis:
-    image: redis:7
+    image: redis:8
     command: redis-server --appendonly yes
     restart: always
     volumes: ["queue:/data"]

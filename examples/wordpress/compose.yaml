@@ -2,7 +2,7 @@ name: blog
 
 services:
   wordpress:
-    image: wordpress:6-apache
+    image: wordpress:apache
     restart: always
     environment:
       DOMAIN: ${DOMAIN:?set it in .env}

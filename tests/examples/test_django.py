@@ -33,7 +33,7 @@ class Django(story.Example):
             ),
             self.load_router,
             lambda: self.load("postgres:17", images.postgres(self.directory)),
-            lambda: self.load("redis:7", images.redis(self.directory)),
+            lambda: self.load("redis:8", images.redis(self.directory)),
         ]
         story.side_by_side(lambda step: step(), steps)
 

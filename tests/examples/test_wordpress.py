@@ -22,7 +22,7 @@ class WordPress(story.Example):
 
     def load_images(self):
         self.load("mariadb:11.8", images.mariadb(self.directory))
-        self.load("wordpress:6-apache", images.wordpress())
+        self.load("wordpress:apache", images.wordpress())
         self.load_router()
 
     def install(self):

@@ -1,45 +1,233 @@
-"""Reserves the ports on the host that the kernel publishes, as Docker's swarm does.
+"""Reserves the ports on the host that the kernel publishes, and leaves alone those that a program has.
 
-Packets for a published port never reach a program on the host. Without the reservation, other servers, also
-those of `docker run --publish`, could start on such a port all the same, and would wait for clients in vain.
-On IPv6 this process listens on the ports anyway.
+Packets for a published port never reach a program on the host. So a port is published only if no program
+listens on it: a service with `22:22` would else take SSH from every node. And while it is published, a bound
+socket keeps other servers from starting there, also those of `docker run --publish`, which would wait for
+clients in vain. On IPv6 this process listens on the ports anyway.
+
+A port that is published already stays so. Its clients are the service's, whichever program listens there: one
+from before earlier versions took its port, or one that started while the daemon restarted.
 """
 
 from __future__ import annotations
 
+import asyncio
+import errno
+import json
 import socket
-from collections.abc import Iterable
-from typing import Final
+import time
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
 
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE
-from swarmlet.rules.port_targets import is_ipv6_only
+from swarmlet.network.proxy.port_probes import is_here
+from swarmlet.rules.port_targets import in_use_by, is_ipv6_only
+from swarmlet.util.files import replace_file
+from swarmlet.util.listeners import UNKNOWN_PROGRAM, PortSocket, own_inodes, program_of, sockets_at
 
-_KINDS: Final = {
-    pb.PORT_PROTOCOL_TCP: socket.SOCK_STREAM,
-    pb.PORT_PROTOCOL_UDP: socket.SOCK_DGRAM,
-}
+RESTART_SECONDS = 60.0
+"""How long a port stays a program's after that has closed it, or after a boot: it may be about to start."""
+
+_PROTOCOLS: Final = {pb.PORT_PROTOCOL_TCP: "tcp", pb.PORT_PROTOCOL_UDP: "udp"}
+_KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
+_REPORTED_MAX = 20
+
+log = structlog.get_logger(__name__)
+
+
+class HostPort(NamedTuple):
+    protocol: str
+    number: int
+    address: str
+
+    def __str__(self) -> str:
+        return f"{self.number}/{self.protocol}"
+
+
+@dataclass
+class _Conflict:
+    program: str
+    inode: int = 0
+    """Of the socket by which the program was named."""
+    seen_at: float = field(default_factory=time.monotonic)
 
 
 class Reservation:
-    def __init__(self) -> None:
-        self._sockets: dict[tuple[socket.SocketKind, str, int], socket.socket] = {}
+    """One event loop, and one `check` at a time."""
+
+    def __init__(
+        self,
+        path: Path | None = None,
+        of_tasks: Callable[[], Iterable[pb.PortConfig]] = tuple,
+        changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`path`: the file that keeps the conflicts through restarts and reboots. `of_tasks`: the ports that
+        this node's tasks have in host mode. `changed`: called when `problems` has changed."""
+        self._path = path
+        self._of_tasks = of_tasks
+        self._changed = changed
+        self.desired: set[HostPort] = set()
+        self.published: set[HostPort] = set()
+        """The ports that the kernel may publish."""
+        self._sockets: dict[HostPort, socket.socket] = {}
+        self._conflicts: dict[HostPort, _Conflict] = {}
+        self._saved: list[tuple[HostPort, str, bool]] = []
+        self.problems: list[str] = []
+        """The conflicts, as messages for users."""
+
+    async def resume(self, before: Iterable[pb.PortConfig]) -> None:
+        """Takes over from a predecessor. `before`: the ports of its last table since the host's boot."""
+        self.published |= host_ports(before)
+        self._saved = await asyncio.to_thread(self._load)
+        for port, program, is_published in self._saved:
+            self._conflicts[port] = _Conflict(program)
+            if is_published:
+                self.published.add(port)
+            else:
+                self.published.discard(port)
 
     def replace(self, ports: Iterable[pb.PortConfig]) -> None:
-        """Reserves these ports, and no others. Leaves out those that a program has already."""
-        desired = {
-            (_KINDS[port.protocol], port.host_ip or ANYWHERE, port.published_port)
-            for port in ports
-            if port.protocol in _KINDS and not is_ipv6_only(port)
-        }
-        for each in self._sockets.keys() - desired:
-            self._sockets.pop(each).close()
-        for kind, host, number in desired - self._sockets.keys():
-            # It never listens: a client that gets here is refused.
-            bound = socket.socket(socket.AF_INET, kind)
-            try:
-                bound.bind((host, number))
-            except OSError:
-                bound.close()
+        """Reserves these ports, and no others. `check` decides on those that are not free."""
+        self.desired = host_ports(ports)
+        self.published &= self.desired
+        self._conflicts = {port: each for port, each in self._conflicts.items() if port in self.desired}
+        for port in self._sockets.keys() - self.desired:
+            self._sockets.pop(port).close()
+        for port in self.desired - self._sockets.keys() - self._conflicts.keys():
+            self._bind(port)
+
+    async def check(self, *, verify: bool) -> None:
+        """Finds out who has the new ports that could not be reserved; with `verify`, all such ports."""
+        doubtful = self.desired - self._sockets.keys()
+        if not verify:
+            doubtful -= self.published | self._conflicts.keys()
+        if doubtful:
+            own, found = await asyncio.to_thread(_look_at, doubtful)
+            for port in doubtful:
+                await self._decide(port, own, found.get((port.protocol, port.number), []))
+        await self._report()
+
+    def stop_waiting(self) -> None:
+        """Has the next `check` take ports that have become free: a user is waiting for them."""
+        for conflict in self._conflicts.values():
+            conflict.seen_at -= RESTART_SECONDS
+
+    def withheld(self) -> set[str]:
+        """The ports that are left to programs or not checked yet, such as "22/tcp"."""
+        return {str(port) for port in (self.desired | self._conflicts.keys()) - self.published}
+
+    def program_with(self, port: pb.PortConfig) -> str:
+        """The program to which the port is left; empty if there is none."""
+        for each in host_ports([port]) - self.published:
+            if each in self._conflicts:
+                return self._conflicts[each].program
+        return ""
+
+    def close(self) -> None:
+        while self._sockets:
+            self._sockets.popitem()[1].close()
+
+    async def _decide(self, port: HostPort, own: Collection[int], found: list[PortSocket]) -> None:
+        if port not in self.desired or port in self._sockets:
+            return
+        known = self._conflicts.get(port)
+        overlapping = [each for each in found if each.overlaps(port.address)]
+        listener = next((each for each in overlapping if each.is_listener and each.inode not in own), None)
+        of_tasks = {(each.protocol, each.number) for each in host_ports(self._of_tasks())}
+        if (port.protocol, port.number) in of_tasks:
+            # An update has taken the port out of host mode, and the engine still has it for an old task.
+            self._publish(port)
+        elif listener is not None:
+            is_named = known is not None and known.inode == listener.inode
+            program = known.program if known and is_named else await asyncio.to_thread(program_of, listener)
+            if port in self.desired:
+                self._conflicts[port] = _Conflict(program, listener.inode)
+        elif known is None or time.monotonic() - known.seen_at >= RESTART_SECONDS:
+            # Connections, also closed ones, and this process's own listeners keep a port from being bound,
+            # but lose no clients. Without any of them, the port has a socket that the kernel does not list:
+            # engines without their userland proxy may hold a container's port that way.
+            is_only_bound = self._bind(port) == errno.EADDRINUSE and not _explains_refusal(overlapping, own)
+            if is_only_bound and (known is not None or port not in self.published):
+                self._conflicts[port] = _Conflict(UNKNOWN_PROGRAM)
             else:
-                self._sockets[kind, host, number] = bound
+                self._publish(port)
+
+    def _bind(self, port: HostPort) -> int | None:
+        """Reserves the port if it can. Returns the error's number if not."""
+        # It never listens: a client that gets here is refused.
+        bound = socket.socket(socket.AF_INET, _KINDS[port.protocol])
+        try:
+            bound.bind((port.address, port.number))
+        except OSError as error:
+            bound.close()
+            return error.errno
+        self._sockets[port] = bound
+        self._publish(port)
+        return None
+
+    def _publish(self, port: HostPort) -> None:
+        self.published.add(port)
+        self._conflicts.pop(port, None)
+
+    async def _report(self) -> None:
+        current = [(port, self._conflicts[port].program, port in self.published) for port in self._conflicts]
+        current.sort()
+        # A port on an address of another node is no problem of this one.
+        here = [each for each in current if is_here(each[0].address)]
+        problems = [_described(*each) for each in here[:_REPORTED_MAX]]
+        if problems != self.problems:
+            for problem in set(problems).difference(self.problems):
+                log.warning(problem)
+            self.problems = problems
+            self._changed()
+        if current != self._saved and self._path is not None:
+            try:
+                await asyncio.to_thread(replace_file, self._path, [json.dumps(current).encode()])
+                self._saved = current
+            except OSError as error:
+                log.error("cannot save which ports belong to programs of the host", error=str(error))
+
+    def _load(self) -> list[tuple[HostPort, str, bool]]:
+        if self._path is None or not self._path.exists():
+            return []
+        try:
+            saved = json.loads(self._path.read_bytes())
+            return [(HostPort(*port), program, is_published) for port, program, is_published in saved]
+        except (OSError, ValueError, TypeError) as error:
+            log.error("cannot read which ports belong to programs of the host", error=str(error))
+            return []
+
+
+def host_ports(ports: Iterable[pb.PortConfig]) -> set[HostPort]:
+    """The ports that can be reserved: those of TCP and UDP, on IPv4."""
+    return {
+        HostPort(_PROTOCOLS[port.protocol], port.published_port, port.host_ip or ANYWHERE)
+        for port in ports
+        if port.protocol in _PROTOCOLS and not is_ipv6_only(port)
+    }
+
+
+def _look_at(ports: Iterable[HostPort]) -> tuple[set[int], dict[tuple[str, int], list[PortSocket]]]:
+    """Returns this process's sockets, and all sockets at the ports by protocol and number. Blocking."""
+    # Before and after: the event loop opens and closes listeners meanwhile.
+    own = own_inodes()
+    found: dict[tuple[str, int], list[PortSocket]] = {}
+    for each in sockets_at({(port.protocol, port.number) for port in ports}):
+        found.setdefault((each.protocol, each.number), []).append(each)
+    return own | own_inodes(), found
+
+
+def _explains_refusal(found: Iterable[PortSocket], own: Collection[int]) -> bool:
+    """Whether one of the sockets is a connection, or a listener of this process that may have IPv4."""
+    return any(not each.is_listener or each.inode in own for each in found)
+
+
+def _described(port: HostPort, program: str, is_published: bool) -> str:
+    if is_published:
+        return f"published port {port} takes the clients of {program}, which listens there too"
+    return f"published port {port} is not served: it is {in_use_by(program)}"
