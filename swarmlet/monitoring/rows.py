@@ -45,6 +45,7 @@ def node_row(node: pb.Node) -> Row:
         "message": node.status.message,
         "address": node.status.addr,
         "copies": describe_copies(node),
+        "portConflicts": list(node.description.port_conflicts),
         "since": seconds(node.updated_at),
         "gaps": [
             {"ended": seconds(gap.ended_at), "seconds": gap.duration_ns / 1e9} for gap in node.status.gaps

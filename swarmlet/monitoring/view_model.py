@@ -185,6 +185,7 @@ class ViewModel:
                 *down,
                 *filter(None, [gap_problem(nodes.values(), now)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
+                *filter(None, map(problems.port_problem, nodes.values())),
                 *disks,
                 *volumes,
                 *filter(None, map(problems.opened_path_problem, services)),

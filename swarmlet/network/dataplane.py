@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address
@@ -28,6 +28,7 @@ from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
 from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, probe_published
+from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
@@ -85,19 +86,22 @@ class KernelDataplane:
         data_path: str = "",
         plugin_specs: Path | None = None,
         cut_off_seconds: Callable[[], float] = lambda: 0.0,
+        host_mode_ports: Callable[[], Iterable[pb.PortConfig]] = tuple,
     ) -> None:
         """`address`: of this node; also for VXLAN packets, unless `data_path` names an address or interface.
         `state`: a file of its own, beside which it keeps others. `ports` publishes what the kernel does not.
         `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt, empty if it can.
         `balances_ipv6`: whether the balancers take IPv6 services. `plugin_specs`: the engine's directory for
-        those; without it there is no IPAM driver. `cut_off_seconds`: for how long no manager has answered."""
+        those; without it there is no IPAM driver. `cut_off_seconds`: for how long no manager has answered.
+        `host_mode_ports`: those of this node's tasks."""
         self._node_id = node_id
         self._address = address
         self._rng = rng
         self._changed = standalone_changed
         self.data_path = DataPath(data_path, state.with_name("data-path.json")) if data_path else None
         self._overlays = overlays = overlays or Overlays(node_id)
-        self._ports = PublishedPorts(node_id, overlays.attach, ports)
+        self._reservation = Reservation(state.with_name("ports.json"), host_mode_ports, standalone_changed)
+        self._ports = PublishedPorts(node_id, overlays.attach, ports, self._reservation)
         self._attachments = attachments = Attachments(state)
         self._sandboxes = Sandboxes(
             attachments,
@@ -174,8 +178,7 @@ class KernelDataplane:
         for joined in self._attachments.all():
             if joined.sandbox and is_sandbox(Path(joined.sandbox)):
                 self._sandboxes.enter(joined)
-        if remembered is not None:
-            await self._ports.resume(remembered)
+        await self._ports.resume(remembered)
         self._background.begin(self._repair_loop())
         if self.data_path is not None:
             self._background.begin(self._follow(self.data_path))
@@ -207,6 +210,7 @@ class KernelDataplane:
     def describe(self, description: pb.NodeDescription) -> None:
         """Adds what the managers need to know besides the `guests`."""
         self._addresses.describe(description)
+        description.port_conflicts[:] = self._reservation.problems
         if self.data_path is not None:
             description.data_path.CopyFrom(self.data_path.described())
 
@@ -257,6 +261,8 @@ class KernelDataplane:
         )
         ports = await probe()
         repaired = self.repaired["published_port"]
+        if examination.service_id:
+            self._reservation.stop_waiting(each.port for each in ports.ports)
         if needs_another_probe(ports) or examination.network_ids:
             with suppress(SwarmletError, OSError):
                 await self._reconciler.sync(verify=True, faults=faults)

@@ -345,6 +345,7 @@ class NodeNetwork:
                 data_path=self.data_path,
                 plugin_specs=SPEC_DIRECTORY,
                 cut_off_seconds=self.cut_off_seconds,
+                host_mode_ports=self._task_ports.host_mode_ports,
             )
             remembered = await asyncio.to_thread(self.remembered)
             # Before queries are redirected to this daemon, which may crash at any time.

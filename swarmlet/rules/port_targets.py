@@ -12,6 +12,8 @@ from swarmlet.api import pb
 from swarmlet.rules.routes.spec import target_ports
 
 ALL_IPV6 = "::"
+IN_USE_ON_HOST = "in use on the host by"
+"""In the error of a port that a program of the host has. Commands recognise such errors by it."""
 _NOWHERE = "192.0.0.8"
 """The IPv4 dummy address (RFC 7600), which no host has."""
 
@@ -19,6 +21,10 @@ _NOWHERE = "192.0.0.8"
 def routed_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
     """Those that every node publishes, once they have a number."""
     return [p for p in ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS and p.published_port]
+
+
+def in_use_by(program: str) -> str:
+    return f"{IN_USE_ON_HOST} {program}"
 
 
 def is_ipv6_only(port: pb.PortConfig) -> bool:

@@ -332,8 +332,10 @@ def test_a_port_that_a_program_of_the_host_has_is_reported(site):
         site.swarmlet("swarm", "update", "--router-constraint-rm", "node.role==manager")
         site.until(lambda: "does not run" in site.swarmlet("route", "ls", errors=True), "a warning")
         warning = site.swarmlet("route", "ls", errors=True).splitlines()[-1]
+        failure = site.swarmlet("service", "update", "--label-add", "a=b", "shop", status=1)
 
-    assert "the router does not run on worker1" in warning
+    assert "the router does not run on worker1: port 443/tcp is in use on the host by python" in warning
+    assert "worker1: port 443/tcp is in use on the host by python" in failure
     assert "address already in use" in warning
     site.until_served(f"https://{SHOP}/", "shop")
 

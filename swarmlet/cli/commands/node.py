@@ -87,6 +87,8 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     for found in nodes:
         for copy in describe_copies(found):
             echo(f"{copy}. {REMEDY}", err=True)
+        for conflict in found.description.port_conflicts:
+            echo(f"{found.description.hostname}: {conflict}", err=True)
         # "Down" already says that the heartbeats have failed.
         if found.status.message not in ("", "heartbeat failure"):
             state = pretty_word(word_of(pb.NodeState, found.status.state))

@@ -15,6 +15,7 @@ from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.requests import hostnames
 from swarmlet.cli.wait.urls import expects_certificate
+from swarmlet.rules.port_targets import IN_USE_ON_HOST
 from swarmlet.util.backoff import Backoff
 
 PUBLISHED_TIMEOUT_SECONDS = 15.0
@@ -23,11 +24,17 @@ LISTENING_TIMEOUT_SECONDS = 5.0
 """How long tasks may take to listen on the target port, once all run."""
 ROUTER_TIMEOUT_SECONDS = 120.0
 """How long the router may take to start; nodes may have to pull its image."""
+ROUTER_RETRY_SECONDS = 40.0
+"""Longer than a failed router waits until it starts again: the program may have given up its port since."""
 CERTIFICATE_TIMEOUT_SECONDS = 15.0
 """How long the first certificate of a name is waited for, once the routers run."""
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
 _OF_NODES = ("unpublished-port", "no-report")
+_ROUTER_REMEDY = (
+    "Stop that program, or keep the router off that node: "
+    "swarmlet swarm update --router-constraint-add node.hostname!=NODE"
+)
 _OF_TASKS = "unserved-port"
 _WARNINGS = (_OF_TASKS, "masqueraded-port")
 
@@ -63,12 +70,17 @@ class PortWaiter:
     def _await_router(self, client: Client, service: pb.Service) -> None:
         """Waits for the router, which the first route creates.
 
-        Its failure on some node is only a warning, as that is not the service's fault.
+        Its failure on some node is only a warning, as that is not the service's fault. But where a program
+        has one of its ports, the route's clients reach that program: that raises CliError.
         """
-        deadline = time.monotonic() + ROUTER_TIMEOUT_SECONDS
+        began = time.monotonic()
         while True:
             response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
-            if not response.is_starting or time.monotonic() > deadline:
+            conflicts = [text for text in response.warnings if IN_USE_ON_HOST in text]
+            waited = time.monotonic() - began
+            if conflicts and waited > ROUTER_RETRY_SECONDS:
+                raise CliError("\n".join([*conflicts, _ROUTER_REMEDY]))
+            if not conflicts and (not response.is_starting or waited > ROUTER_TIMEOUT_SECONDS):
                 break
             self.missing = response.warnings[0]
             time.sleep(2 * AGAIN_SECONDS)

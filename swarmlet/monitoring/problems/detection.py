@@ -295,6 +295,19 @@ def copy_problem(node: Row) -> Problem | None:
     )
 
 
+def port_problem(node: Row) -> Problem | None:
+    if node["state"] != "ready" or not node["portConflicts"]:
+        return None
+    return Problem(
+        WARNING,
+        "node",
+        f"ports-of-{node['id']}",
+        f"A program on {node['name']} has a published port",
+        "\n".join(node["portConflicts"]),
+        advice="Stop the program or give it another port, or publish another port.",
+    )
+
+
 def disk_problem(node: Row) -> Problem | None:
     disk = node["disk"]
     if node["state"] != "ready" or not disk["nearlyFull"]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -56,8 +56,15 @@ class Ipv6Ports:
         self._ingress_id: str | None = None
         self._routes: ServiceReader[Mapping[PublishedPort, Route]]
 
-    async def sync(self, table: EndpointTable, network: IngressNetwork | None, *, verify: bool) -> None:
-        """Publishes the ports of the table's services. Raises BalancerFailed, OSError."""
+    async def sync(
+        self,
+        table: EndpointTable,
+        network: IngressNetwork | None,
+        *,
+        verify: bool,
+        withheld: Collection[str] = (),
+    ) -> None:
+        """Publishes the ports of the table's services, except `withheld`. Raises BalancerFailed, OSError."""
         ingress_id = table.ingress_id
         if ingress_id != self._ingress_id:
             self._ingress_id = ingress_id
@@ -67,6 +74,7 @@ class Ipv6Ports:
             for each in self._routes.read(table.services)
             for published, route in each.items()
             if (address := ipv6_address(route.host_address, publish_ipv6=table.publish_ipv6))
+            and not (withheld and str(published) in withheld)
         }
         try:
             if routes and network is not None:

@@ -2,12 +2,12 @@
 
 The kernel publishes what it can (`ingress.routing_mesh`), and this process the IPv6 side of those ports
 (`ingress.ipv6_ports`). Services with a task on a node without the ingress network go through this process, as
-they do on such nodes.
+they do on such nodes. A port that a program of the host has stays that program's (`ingress.reservation`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface
@@ -17,10 +17,10 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.balancer.factory import AUTO
-from swarmlet.network.ingress.backend import Forwards
+from swarmlet.network.ingress.backend import Forward, Forwards
 from swarmlet.network.ingress.ipv6_ports import Ipv6Ports
 from swarmlet.network.ingress.namespace import Names
-from swarmlet.network.ingress.reservation import Reservation
+from swarmlet.network.ingress.reservation import HostPort, Reservation
 from swarmlet.network.ingress.routing_mesh import (
     Attach,
     Ingress,
@@ -42,9 +42,11 @@ from swarmlet.network.proxy.port_probes import (
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable, ServiceReader
 from swarmlet.network.traffic import Traffic
-from swarmlet.rules.port_targets import is_ipv6_only, routed_ports
+from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, routed_ports
 
 NO_PLACE = "the node has no address on the ingress network yet"
+_REMEDY = "stop that, or publish another port"
+_UNCHECKED = "the node does not publish it yet"
 
 log = structlog.get_logger(__name__)
 
@@ -52,7 +54,7 @@ log = structlog.get_logger(__name__)
 class PublishedPorts:
     """Only one `sync` at a time; `apply` at any time."""
 
-    def __init__(self, node_id: str, attach: Attach, embedded: PortProxy) -> None:
+    def __init__(self, node_id: str, attach: Attach, embedded: PortProxy, reservation: Reservation) -> None:
         """`attach`: as for `Ingress`."""
         self.embedded = embedded
         self.ipv6 = Ipv6Ports(Names.of(node_id).namespace)
@@ -62,7 +64,7 @@ class PublishedPorts:
         self._ingress_id: str | None = None
         self._forwards: ServiceReader[Forwards]
         """Reads what services publish, with their tasks' addresses on that network."""
-        self._reservation = Reservation()
+        self.reservation = reservation
 
     @property
     def uses_kernel(self) -> bool:
@@ -83,9 +85,15 @@ class PublishedPorts:
         self._ingress = Ingress(self._node_id, self._attach, backend=backend)
         log.info("the kernel publishes ports", backend=backend.name, reason=reason)
 
-    async def resume(self, table: EndpointTable) -> None:
-        """Serves IPv6 clients by a predecessor's last table, as the kernel does the others, until `sync`."""
-        if self._ingress is not None:
+    async def resume(self, table: EndpointTable | None) -> None:
+        """Takes over from a predecessor. `table`: its last one, if it has run since the host was booted.
+
+        Serves IPv6 clients by that table, as the kernel does the others, until `sync`.
+        """
+        if self._ingress is None:
+            return
+        await self.reservation.resume(_ports_of(in_kernel(table or EndpointTable())))
+        if table is not None:
             with suppress(SwarmletError, OSError):
                 await self._sync_ipv6(table, in_kernel(table), verify=False)
 
@@ -101,17 +109,25 @@ class PublishedPorts:
             self._ingress_id = ingress_id
             self._forwards = ServiceReader(lambda service: ingress_ports([service], ingress_id))
         services = in_kernel(table)
-        ports = {key: port for each in self._forwards.read(services) for key, port in each.items()}
+        await self.reservation.check(verify=verify)
+        forwards = self._forwards.read(services)
+        ports = {key: port for each in forwards for key, port in each.items() if self._may_publish(port)}
         try:
             return await self._ingress.sync(own_attachment(table, self._node_id), ports, verify=verify)
         finally:
             await self._sync_ipv6(table, services, verify=verify)
 
+    def _may_publish(self, port: Forward) -> bool:
+        # SCTP cannot be reserved on most hosts: their kernels have no sockets for it.
+        reserved = HostPort(port.protocol, port.number, str(port.host_address or ANYWHERE))
+        return port.protocol == "sctp" or reserved in self.reservation.published
+
     async def _sync_ipv6(
         self, table: EndpointTable, services: list[pb.ServiceEndpoints], *, verify: bool
     ) -> None:
         place = own_attachment(table, self._node_id)
-        await self.ipv6.sync(replace(table, services=services), place, verify=verify)
+        withheld = self.reservation.withheld()
+        await self.ipv6.sync(replace(table, services=services), place, verify=verify, withheld=withheld)
 
     def errors(self) -> list[str]:
         """Why this process cannot serve some ports at the moment."""
@@ -121,8 +137,10 @@ class PublishedPorts:
         """Updates the ports that this process publishes. Returns as `ServiceProxy.apply`."""
         kernel = {s.service_id: s for s in in_kernel(table)} if self.uses_kernel else {}
         rest = [service for service in table.services if service.service_id not in kernel]
-        # First, since this process may have to listen on a port that the kernel published until now.
-        self._reservation.replace(port for each in kernel.values() for port in routed_ports(each.ports))
+        # The table with which a node boots is empty, and must not end what is known of the host's programs.
+        if table.services or table.nodes or self.reservation.desired:
+            # First, since this process may have to listen on a port that the kernel published until now.
+            self.reservation.replace(_ports_of(kernel.values()))
         await self.embedded.apply(replace(table, services=rest))
 
     async def traffic(self, table: EndpointTable) -> Mapping[tuple[str, str], Traffic]:
@@ -139,7 +157,8 @@ class PublishedPorts:
 
     async def remove(self) -> None:
         """Stops publishing any ports."""
-        self._reservation.replace(())
+        self.reservation.replace(())
+        await self.reservation.check(verify=False)
         await self.embedded.apply(EndpointTable())
         await self.ipv6.close()
         if self._ingress is not None:
@@ -147,7 +166,7 @@ class PublishedPorts:
 
     async def close(self) -> None:
         """Stops serving. What the kernel publishes stays, for a successor to take over."""
-        self._reservation.replace(())
+        self.reservation.close()
         await self.ipv6.close()
         if self._ingress is not None:
             self._ingress.close()
@@ -173,6 +192,7 @@ async def probe_published(
     has_place = own_attachment(table, node_id) is not None
     forwards = ingress_ports(services, table.ingress_id) if has_place else {}
     anywhere = from_here(str(address))
+    withheld = ports.reservation.withheld()
 
     async def send_request(port: pb.PortConfig, probe: pb.PortProbe) -> None:
         await send_over_ipv4(port, probe)
@@ -183,6 +203,11 @@ async def probe_published(
         requested = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
         probe.is_elsewhere = is_ipv6_only(port) or not is_here(requested)
         if probe.is_elsewhere:
+            return
+        if str(PublishedPort(port.protocol, port.published_port)) in withheld:
+            # A request would be answered, but by the program.
+            program = ports.reservation.program_with(port)
+            probe.error = f"it is {in_use_by(program)}; {_REMEDY}" if program else _UNCHECKED
             return
         forward = forwards.get(str(PublishedPort(port.protocol, port.published_port)))
         count = len(forward.targets) if forward is not None else 0
@@ -236,6 +261,10 @@ def return_addresses(table: EndpointTable) -> list[IPv4Address] | None:
     if all(port.source != pb.PORT_SOURCE_PRESERVE for port in ports):
         return None
     return sorted(IPv4Interface(n.ingress_address).ip for n in table.nodes.values() if n.ingress_address)
+
+
+def _ports_of(services: Iterable[pb.ServiceEndpoints]) -> list[pb.PortConfig]:
+    return [port for service in services for port in routed_ports(service.ports)]
 
 
 def _is_on(endpoint: pb.TaskEndpoint, network_id: str, table: EndpointTable) -> bool:

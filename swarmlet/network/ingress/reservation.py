@@ -112,10 +112,10 @@ class Reservation:
                 await self._decide(port, own, found.get((port.protocol, port.number), []))
         await self._report()
 
-    def stop_waiting(self) -> None:
-        """Has the next `check` take ports that have become free: a user is waiting for them."""
-        for conflict in self._conflicts.values():
-            conflict.seen_at -= RESTART_SECONDS
+    def stop_waiting(self, ports: Iterable[pb.PortConfig]) -> None:
+        """Has the next `check` take these ports if they have become free: a user is waiting for them."""
+        for port in host_ports(ports) & self._conflicts.keys():
+            self._conflicts[port].seen_at -= RESTART_SECONDS
 
     def withheld(self) -> set[str]:
         """The ports that are left to programs or not checked yet, such as "22/tcp"."""
@@ -151,7 +151,7 @@ class Reservation:
             # Connections, also closed ones, and this process's own listeners keep a port from being bound,
             # but lose no clients. Without any of them, the port has a socket that the kernel does not list:
             # engines without their userland proxy may hold a container's port that way.
-            is_only_bound = self._bind(port) == errno.EADDRINUSE and not _explains_refusal(overlapping, own)
+            is_only_bound = self._bind(port) == errno.EADDRINUSE and not overlapping
             if is_only_bound and (known is not None or port not in self.published):
                 self._conflicts[port] = _Conflict(UNKNOWN_PROGRAM)
             else:
@@ -220,11 +220,6 @@ def _look_at(ports: Iterable[HostPort]) -> tuple[set[int], dict[tuple[str, int],
     for each in sockets_at({(port.protocol, port.number) for port in ports}):
         found.setdefault((each.protocol, each.number), []).append(each)
     return own | own_inodes(), found
-
-
-def _explains_refusal(found: Iterable[PortSocket], own: Collection[int]) -> bool:
-    """Whether one of the sockets is a connection, or a listener of this process that may have IPv4."""
-    return any(not each.is_listener or each.inode in own for each in found)
 
 
 def _described(port: HostPort, program: str, is_published: bool) -> str:

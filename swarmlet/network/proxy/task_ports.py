@@ -69,6 +69,7 @@ class TaskPorts:
         self._node_address = node_address
         self._held: dict[str, _Held] = {}
         self._ipv6: dict[str, _Ipv6Side] = {}
+        self._host_ports: dict[str, list[pb.PortConfig]] = {}
         self._publishes_ipv6 = False
         self._relay_ports = itertools.cycle(RELAY_PORTS)
 
@@ -82,6 +83,7 @@ class TaskPorts:
         self.withdraw(task_id)
         held = self._held[task_id] = []
         ipv6 = self._ipv6[task_id] = _Ipv6Side()
+        self._host_ports[task_id] = [port for address in addresses for port in address.host_ports]
         sandbox = next((each.sandbox for each in addresses if each.sandbox), "")
         targets = {each.port for each in addresses if each.sandbox}
         dialer = self.dialer_of(sandbox, targets) if sandbox and self.dialer_of is not None else None
@@ -109,6 +111,10 @@ class TaskPorts:
                 found.address = self._node_address
         return exposed
 
+    def host_mode_ports(self) -> list[pb.PortConfig]:
+        """The ports that the exposed tasks have in host mode."""
+        return [port for ports in self._host_ports.values() for port in ports]
+
     async def publish_ipv6(self, is_on: bool) -> None:
         """Says whether ports that are published on all addresses are published on those of IPv6 too."""
         if is_on == self._publishes_ipv6:
@@ -122,6 +128,7 @@ class TaskPorts:
     def withdraw(self, task_id: str) -> None:
         """Stops accepting connections for the task; idempotent."""
         _release(self._held.pop(task_id, []))
+        self._host_ports.pop(task_id, None)
         ipv6 = self._ipv6.pop(task_id, _Ipv6Side())
         ipv6.ports.clear()
         _release(ipv6.held)

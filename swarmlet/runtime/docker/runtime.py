@@ -51,6 +51,7 @@ from swarmlet.runtime.docker.config import (
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.errors import cause_first, without_passwords
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
+from swarmlet.runtime.docker.host_ports import naming_programs
 from swarmlet.runtime.docker.images.pulls import lacks_image
 from swarmlet.runtime.docker.info import described, managed_plugins, reported_by_engine
 from swarmlet.runtime.docker.networks.config_networks import config_names
@@ -269,8 +270,9 @@ class DockerController(Controller):
                     await self._until_only_writer()
                     await reject_superseded(self._runtime.engine, volume_names(self._task))
                     await self._runtime.folders.start(self._task, container.inspected)
-                with _engine_errors(TaskFailed, "starting container failed: "):
-                    await self._act(self._started(container))
+                async with naming_programs(self._task):
+                    with _engine_errors(TaskFailed, "starting container failed: "):
+                        await self._act(self._started(container))
             elif container.is_running:
                 with _engine_errors(TaskFailed):
                     await self._runtime.folders.start(self._task, container.inspected)

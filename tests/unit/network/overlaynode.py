@@ -75,13 +75,14 @@ class FakePorts:
     repaired = 0
     uses_kernel = True
 
-    def __init__(self, node_id: str, attach: object, embedded: PortProxy) -> None:
+    def __init__(self, node_id: str, attach: object, embedded: PortProxy, reservation: object) -> None:
         self.embedded = embedded
+        self.reservation = reservation
 
     async def start(self, balancer: str) -> None:
         return
 
-    async def resume(self, table: EndpointTable) -> None:
+    async def resume(self, table: EndpointTable | None) -> None:
         return
 
     def errors(self) -> list[str]:

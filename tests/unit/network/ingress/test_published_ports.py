@@ -15,6 +15,7 @@ from swarmlet.network.ingress import published_ports as module
 from swarmlet.network.ingress.backend import Forwards, PortBackend
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.ingress.published_ports import return_addresses
+from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.ingress.routing_mesh import Attach, IngressNetwork, ingress_ports
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable
@@ -55,7 +56,7 @@ async def test_what_the_kernel_cannot_publish_this_process_does(
     monkeypatch.setattr(module, "Ingress", lambda *_, **__: "the kernel's")
     monkeypatch.setattr(module, "choose_backend", choose_backend)
     embedded = Embedded()
-    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, embedded))
+    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, embedded), Reservation())
 
     await ports.start()
     await ports.apply(EndpointTable([pb.ServiceEndpoints(service_id="web", ports=[PLAIN])]))
@@ -73,7 +74,7 @@ async def test_no_program_on_the_host_gets_a_port_that_the_kernel_publishes(
 
     monkeypatch.setattr(module, "Ingress", lambda *_, **__: "the kernel's")
     monkeypatch.setattr(module, "choose_backend", choose_backend)
-    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, Embedded()))
+    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, Embedded()), Reservation())
     await ports.start()
     with socket.socket(socket.AF_INET, kind) as program:
         program.bind((LOCAL, 0))
@@ -115,12 +116,13 @@ async def test_a_change_of_one_service_does_not_cost_reading_all(monkeypatch: py
     monkeypatch.setattr(module, "Ingress", lambda *_, **__: kernel)
     monkeypatch.setattr(module, "choose_backend", choose_backend)
     monkeypatch.setattr(module, "ingress_ports", read_ports)
-    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, Embedded()))
+    ports = module.PublishedPorts("here", cast(Attach, None), cast(PortProxy, Embedded()), Reservation())
     await ports.start()
     web = pb.ServiceEndpoints(service_id="web", ports=[PLAIN])
     api = pb.ServiceEndpoints(service_id="api", ports=[ASKS])
     changed = pb.ServiceEndpoints(service_id="api", ports=[pb.PortConfig(published_port=1, target_port=80)])
 
+    await ports.reservation.resume([PLAIN, ASKS, *changed.ports])
     await ports.sync(EndpointTable([web, api]), verify=False)
     await ports.sync(EndpointTable([web, api]), verify=True)
     await ports.sync(EndpointTable([web, changed]), verify=False)
@@ -143,7 +145,9 @@ async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
         return []
 
     monkeypatch.setattr(module, "refusals", nobody_refuses)
-    ports = Mock(uses_kernel=True, embedded=PortProxy("127.0.0.1"), ipv6=AsyncMock())
+    ports = Mock(
+        uses_kernel=True, embedded=PortProxy("127.0.0.1"), ipv6=AsyncMock(), reservation=Reservation()
+    )
     table = EndpointTable([pb.ServiceEndpoints(service_id="web", ports=[PLAIN])])
 
     report = await module.probe_published(

@@ -1,0 +1,45 @@
+"""Names the program that has a port which the engine could not publish for a task in host mode."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.rules.port_targets import in_use_by, is_ipv6_only
+from swarmlet.runtime.base import TaskFailed
+from swarmlet.util.listeners import own_inodes, program_of, sockets_at
+
+_REFUSALS = ("address already in use", "port is already allocated")
+"""The engine's words for the port of a program, and for that of another container."""
+
+
+@asynccontextmanager
+async def naming_programs(task: pb.Task) -> AsyncIterator[None]:
+    """Puts the port and its program in front of a TaskFailed that is about a port in use."""
+    try:
+        yield
+    except TaskFailed as error:
+        is_of_port = any(words in str(error) for words in _REFUSALS)
+        if is_of_port and (conflict := await asyncio.to_thread(_conflict, task)):
+            raise TaskFailed(f"{conflict}: {error}") from error
+        raise
+
+
+def _conflict(task: pb.Task) -> str:
+    addresses = {
+        (word_of(pb.PortProtocol, port.protocol), port.published_port): port.host_ip or "0.0.0.0"
+        for port in task.endpoint.ports or task.endpoint.spec.ports
+        if port.publish_mode == pb.PUBLISH_MODE_HOST and not is_ipv6_only(port)
+    }
+    own = own_inodes()
+    for each in sockets_at(addresses):
+        if (
+            each.is_listener
+            and each.inode not in own
+            and each.overlaps(addresses[each.protocol, each.number])
+        ):
+            return f"port {each.number}/{each.protocol} is {in_use_by(program_of(each))}"
+    return ""
