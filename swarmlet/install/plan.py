@@ -40,6 +40,9 @@ SHARE: Final = Path("/usr/local/share")
 _RELEASES: Final = Path("/opt/swarmlet")
 _MODULES: Final = Path("/etc/modules-load.d/swarmlet.conf")
 _SYSCTL: Final = Path("/etc/sysctl.d/60-swarmlet.conf")
+_BOOTSTRAP: Final = Path("/usr/local/lib/swarmlet-bootstrap.sh")
+"""The service runs it before the daemon. It has to work when Swarmlet's Python does not."""
+_NEEDRESTART: Final = Path("/etc/needrestart/conf.d/swarmlet.conf")
 _OF_EARLIER_RELEASES: Final = (Path("/etc/tmpfiles.d/swarmlet.conf"), Path("/etc/sysusers.d/swarmlet.conf"))
 _ENGINE_PLUGINS: Final = (Path("/run/docker/plugins"), Path("/etc/docker/plugins"))
 _FORWARDING: Final = "# Except for an engine with the firewall backend nftables, which does not.\n"
@@ -88,6 +91,9 @@ def plan_install(
     plan.steps += [*_link(program), *_group(flags.group), *_write_manual(manual)]
     if not SETTINGS.exists():
         plan.steps += _write({SETTINGS: packaged("swarmlet.default")})
+    plan.steps += _write(_differing({_BOOTSTRAP: packaged("bootstrap.sh")}))
+    if _NEEDRESTART.parent.is_dir():
+        plan.steps += _write(_differing({_NEEDRESTART: packaged("needrestart.conf")}))
     if kernel_settings:
         had_forwarding = _FORWARDING_SETTING in _text(_SYSCTL)
         plan.steps += _kernel(forwarding=had_forwarding if is_resumed else engine.needs_forwarding)
@@ -123,7 +129,7 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
             engine = checks.check_engine(flags, f"unix://{MOVED_ENGINE_SOCKET}")
         _spare_containers(engine, force)
 
-    files = [*manager.paths, _MODULES, _SYSCTL, *_OF_EARLIER_RELEASES]
+    files = [*manager.paths, _MODULES, _SYSCTL, _BOOTSTRAP, _NEEDRESTART, *_OF_EARLIER_RELEASES]
     if _text(SETTINGS) == packaged("swarmlet.default"):
         files.append(SETTINGS)
     if PROGRAM.is_symlink():

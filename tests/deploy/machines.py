@@ -46,6 +46,10 @@ class Machines:
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key], check=True)
         self._switch = self._start_switch()
 
+    def use_disk(self, disk: Path) -> None:
+        """Machines that boot from now on have this root file system."""
+        self._marker["MACHINE_DISK"] = str(disk)
+
     def _start_switch(self) -> int:
         """In a free network. The link is named after it, so the kernel refuses a second one."""
         for offset in range(256):

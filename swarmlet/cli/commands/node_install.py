@@ -107,6 +107,8 @@ def upgrade(
     Without arguments it upgrades all nodes: workers first, the leader last. Each is drained, restarted, and
     made available again; one with data or all tasks of a service is not drained. If it is interrupted, run
     it again.
+
+    It also brings back a node on which Swarmlet no longer starts, as after an upgrade of its distribution.
     """
     from swarmlet.cli.provision.upgrade import Settings, upgrade_nodes
 

@@ -97,6 +97,7 @@ def _check(host: Host, node_ids: Sequence[str]) -> str:
     """Checks that the host is one of these nodes, and returns which. Raises StepFailed."""
     host.check()
     with host.step("check the host"):
+        host.check_starts()
         if host.membership is not None and not host.membership.node_id:
             raise CliError('its daemon is locked or does not answer: see "journalctl -u swarmlet" there')
         if host.membership is None or host.membership.node_id not in node_ids:

@@ -212,6 +212,7 @@ def _log_in(host: Host) -> None:
 
 def check_state(host: Host) -> None:
     """Raises CliError if the checked host is in a swarm, and cannot say in which."""
+    host.check_starts()
     if host.membership is not None and host.membership.state == "unknown":
         raise CliError('it is part of a swarm, but its daemon does not answer: see "journalctl -u swarmlet"')
     if host.membership is not None and host.membership.state == "locked":

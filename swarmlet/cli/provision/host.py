@@ -58,6 +58,13 @@ class Membership(NamedTuple):
     cluster_id: str = ""
 
 
+class Broken(NamedTuple):
+    """What the files of an installation say. Each is empty if unknown."""
+
+    node_id: str
+    version: str
+
+
 class Host:
     def __init__(self, destination: Destination) -> None:
         self.destination = destination
@@ -77,6 +84,21 @@ class Host:
     def addresses(self) -> set[str]:
         """The host's addresses, without loopback. Known after `check`."""
         return {self.login.address, *self._facts.get("addresses", "").split()} - {"", "127.0.0.1", "::1"}
+
+    @property
+    def broken(self) -> Broken | None:
+        """After `check`: None unless Swarmlet is installed there and does not start."""
+        if "broken" not in self._facts:
+            return None
+        return Broken(self._facts.get("node_id", ""), self._facts.get("release", "").rpartition("-")[0])
+
+    def check_starts(self) -> None:
+        """Raises Refused if the checked host is a node whose Swarmlet does not start."""
+        if self.broken is not None and self.membership is not None:
+            raise Refused(
+                "Swarmlet does not start there, probably because its Python has changed: "
+                f'run "swarmlet node upgrade {self.destination.url}"'
+            )
 
     def say(self, text: str) -> None:
         click.echo(f"{self}: {text}", err=True)
@@ -150,7 +172,7 @@ class Host:
             if "old_python" in self._facts:
                 raise Refused(
                     f"the Python of {self._facts['distribution'] or 'its system'} is older than 3.11. "
-                    "Use Debian 12, Ubuntu 24.04 or newer, or install a newer Python beside it. On Ubuntu: "
+                    "Use Debian 13, Ubuntu 24.04 or newer, or install a newer Python beside it. On Ubuntu: "
                     '"add-apt-repository ppa:deadsnakes/ppa && apt-get install python3.12-venv"'
                 )
             if not self._facts.get("venv") and not self._facts.get("apt"):

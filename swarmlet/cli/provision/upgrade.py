@@ -15,6 +15,7 @@ from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.host import Host
+from swarmlet.cli.provision.reinstall import reinstall_broken
 from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_notices
 
 _HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
@@ -34,7 +35,13 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
 
     `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
     """
-    restart, new = RollingRestart(options, settings.timeout_seconds), version.current()
+    new = version.current()
+
+    def is_downgrade(installed: str) -> bool:
+        return not settings.force and _order(installed) > _order(new)
+
+    has_reinstalled = reinstall_broken(options, names, is_downgrade, settings.timeout_seconds)
+    restart = RollingRestart(options, settings.timeout_seconds)
     client = restart.client
     hosts = HostFinder(client, options, "node upgrade").find(
         names, lambda node: node.description.swarmlet_version != new or is_begun(node)
@@ -60,7 +67,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
             click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
     finally:
         restore_heartbeat(client)
-    if not hosts:
+    if not hosts and not has_reinstalled:
         click.echo(f"Nothing to upgrade: the nodes have version {new}.")
 
 

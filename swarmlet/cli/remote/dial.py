@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
+import re
 import signal
 import socket
 import tempfile
@@ -26,6 +27,8 @@ INFO_TIMEOUT_SECONDS = 5.0
 
 _GREETING_TIMEOUT_SECONDS = 30.0
 _NO_SUCH_PROGRAM = 127
+_NO_INTERPRETER = re.compile("bad interpreter|required file not found")
+"""What shells say of a script whose Python is gone."""
 
 
 class DialFailed(CliError):
@@ -103,7 +106,9 @@ class Attempt:
             stream.close()
             status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             reason = session.explain(host, session.text_of(errors))
-        if status == _NO_SUCH_PROGRAM:
+        if "No module named 'swarmlet'" in reason or _NO_INTERPRETER.search(reason):
+            reason += f'\nIf its Python has changed, run "swarmlet node upgrade {host.url}"'
+        elif status == _NO_SUCH_PROGRAM:
             reason += f'\nInstall Swarmlet there: "swarmlet swarm init {host}" or "swarmlet node add {host}"'
         raise DialFailed(reason, FAILED if status < 0 else status)
 

@@ -1,11 +1,13 @@
 # What `swarm init HOST`, `node add` and `node upgrade` run on a host, as root: `sh -s STEP [ARGUMENT...]`.
 # It gets Swarmlet there, in the directories that the Ansible roles use; `system install` does the rest.
+# The service runs a copy of it for the step `repair`.
 # Every step can be repeated. Lines that begin with "swarmlet:" are for the caller.
 set -eu
 umask 022
 cd /
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin LC_ALL=C.UTF-8
 base=/opt/swarmlet
+command=/usr/local/bin/swarmlet
 
 report() { printf 'swarmlet:%s=%s\n' "$1" "$2"; }
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -39,6 +41,17 @@ python() {
     fi
   done
 }
+
+# By the interpreter's real name: after an upgrade of the distribution, python3 is another version.
+make_environment() {
+  interpreter=$(python 'import ensurepip, venv')
+  [ -n "$interpreter" ] || fail "there is no Python 3.11 or newer with venv: install one"
+  quietly "$(readlink -f "$(command -v "$interpreter")")" -m venv "$1"
+}
+
+# PROGRAM: whether it starts. It does not once the Python that it was installed for is gone.
+starts() { "$1" --version >/dev/null 2>&1; }
+is_broken() { { [ -L "$command" ] || [ -e "$command" ]; } && ! starts "$command"; }
 
 needs_engine() {
   ! grep -Eqs '^[^#]*(--runtime[= ]process|--docker-host|DOCKER_HOST=)' /etc/default/swarmlet
@@ -76,7 +89,11 @@ check() {
     [ -e /etc/sysctl.d/60-swarmlet.conf ] || report without_kernel_settings yes
   fi
   if [ -e /var/lib/swarmlet/node.json ]; then report member yes; fi
-  if has swarmlet; then
+  if is_broken; then
+    report broken yes
+    report release "$(readlink "$base/current" | sed 's|.*/||')"
+    report node_id "$(sed -n 's/.*"node_id": "\([^"]*\)".*/\1/p' /var/lib/swarmlet/node.json 2>/dev/null)"
+  elif has swarmlet; then
     format='{{.Swarm.LocalNodeState}},{{.Swarm.NodeID}},{{with .Swarm.Cluster}}{{.ID}}{{end}}'
     report node "$(swarmlet -H unix:///run/swarmlet/swarmlet.sock system info --format "$format" 2>/dev/null)"
   fi
@@ -118,14 +135,12 @@ start_engine() {
 prepare() {
   lock
   release=$base/releases/$1
-  if [ -e "$release/complete" ]; then
+  if [ -e "$release/complete" ] && starts "$release/bin/swarmlet"; then
     report complete yes
     return
   fi
   rm -rf "$release"
-  interpreter=$(python 'import ensurepip, venv')
-  [ -n "$interpreter" ] || fail "there is no Python 3.11 or newer with venv: install one"
-  quietly "$interpreter" -m venv "$release"
+  make_environment "$release"
   mkdir "$release/wheels"
   tags=$("$release/bin/python" -m pip debug --verbose 2>/dev/null | sed -n '/^Compatible tags/,$s/^  //p')
   report tags "$(echo "$tags" | tr '\n' ' ')"
@@ -138,13 +153,61 @@ unpack() {
   lock
   release=$base/releases/$1 wheel=$2
   shift 2
-  quietly "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-cache-dir \
-    --only-binary=grpcio,cryptography --retries 2 --constraint "$release/wheels/constraints.txt" \
-    --find-links "$release/wheels" "$@" "$release/wheels/$wheel"
+  pip_install --constraint "$release/wheels/constraints.txt" --find-links "$release/wheels" "$@" \
+    "$release/wheels/$wheel"
+  # For `repair`: Swarmlet's own wheel, and the tested versions for every Python.
+  mkdir -p "$release/source"
+  cp "$release/wheels/$wheel" "$release/source/"
+  cp "$release"/lib/python*/site-packages/swarmlet/install/files/requirements.txt "$release/source/"
   rm -r "$release/wheels"
+  mark_complete
+}
+
+pip_install() {
+  quietly "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-cache-dir \
+    --only-binary=grpcio,cryptography --retries 2 "$@"
+}
+
+mark_complete() {
   # Before the mark: after a power failure it must not stand for files that are empty.
   sync -f "$release"
   touch "$release/complete"
+}
+
+# PAUSE: before the daemon starts. If that cannot, installs its release again, for the host's present Python.
+# A failure takes PAUSE seconds more, since systemd tries again at once.
+repair() {
+  is_broken || return 0
+  echo "Swarmlet does not start, probably because the host's Python has changed:" \
+    "$("$command" --version 2>&1 | tail -n 1)"
+  release=$(readlink -f "$base/current" || true)
+  if [ -e "$release/source/requirements.txt" ]; then
+    echo "Installing it again, with the dependencies from this host's package index."
+    # A process of its own: in a condition, `set -e` would not end it at the first failure.
+    if sh "$0" reinstall "$release" && ! is_broken; then
+      echo "Swarmlet was installed again."
+      return
+    fi
+  fi
+  echo 'To bring this node back, run "swarmlet node upgrade USER@HOST" on the computer that manages the swarm.'
+  echo 'If Swarmlet was installed by hand or with Ansible, install it again in a new virtual environment.'
+  exec sleep "$1"
+}
+
+# DIRECTORY: of a release. Its packages for the former Python stay until those for the present one are there.
+reinstall() {
+  lock
+  release=$1
+  is_broken || return 0
+  [ -e "$release/source/requirements.txt" ] || fail "$release is being replaced"
+  rm -f "$release/complete" "$release"/bin/python*
+  make_environment "$release"
+  pip_install --force-reinstall --constraint "$release/source/requirements.txt" "$release"/source/*.whl
+  present=$("$release/bin/python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
+  for each in "$release"/lib/python*; do
+    [ "${each##*/}" = "$present" ] || rm -rf "$each"
+  done
+  mark_complete
 }
 
 # RELEASE [FLAG...]: has the service run it, and removes the releases from before the last one.
@@ -185,6 +248,7 @@ uninstall() {
   program=$base/current/bin/swarmlet
   [ -x "$program" ] || program=$(command -v swarmlet || true)
   if [ -n "$program" ]; then
+    starts "$program" || fail 'Swarmlet does not start there: first run "swarmlet node upgrade USER@HOST"'
     output=$("$program" system uninstall "$@")
   fi
   rm -f "$base/current"

@@ -32,6 +32,8 @@ class Hosts:
         cluster.desk.consensus.reached = set(NAMES[:3])
         self.restarted = []
         self.after_restart = lambda name: None
+        self.broken = {}
+        """By name, the releases that do not start."""
         self.logins = []
         """Those that were tried."""
         self.refuses = lambda login: False
@@ -70,9 +72,13 @@ class Hosts:
         if step == "end_boot" and words == (boot,):
             self._restart(name)
         facts = {"system": "Linux", "venv": "python3", "apt": "yes", "systemd": "yes", "engine": "yes"}
+        if name in self.broken:
+            return {**facts, "member": "yes", "broken": "yes", "node_id": name, "release": self.broken[name]}
         return {**facts, "node": f"active,{name},", "boot": boot}
 
     def _activate(self, name):
+        if self.broken.pop(name, None):
+            self.set_state(name, pb.NODE_STATE_READY)
         self.set_version(name, version.current())
         self._restart(name)
 

@@ -155,3 +155,32 @@ def test_a_node_is_reached_as_the_user_reaches_the_manager(cluster, hosts, monke
     cluster.run(*UPGRADE, "one")
 
     assert hosts.logins[: len(logins) + 1] == [*logins, own]
+
+
+@pytest.mark.parametrize("named", [(), ("two",), ("root@two",)])
+def test_a_silent_node_whose_python_has_changed_comes_back_first(cluster, hosts, named):
+    hosts.broken["two"] = "0.2.0-0123abcd"
+    hosts.set_state("two", pb.NODE_STATE_DOWN)
+
+    result = cluster.run(*UPGRADE, *named)
+
+    assert f"runs Swarmlet {version.current()} again" in result.stdout, result.output
+    assert hosts.restarted == (["two"] if named else ["two", "worker", "three", "one"])
+
+
+def test_a_node_whose_python_has_changed_is_not_downgraded_without_force(cluster, hosts):
+    hosts.broken["two"] = "99.0.0-0123abcd"
+    hosts.set_state("two", pb.NODE_STATE_DOWN)
+
+    assert "it has the newer version 99.0.0" in cluster.run(*UPGRADE, "two").output
+    assert hosts.restarted == []
+    assert cluster.run(*UPGRADE, "--force", "two").exit_code == 0
+
+
+def test_a_node_that_still_runs_with_its_former_python_gets_advice_that_works(cluster, hosts):
+    hosts.broken["two"] = "0.2.0-0123abcd"
+
+    advice = cluster.run(*UPGRADE).output.split('run "swarmlet ')[1].split('"')[0]
+
+    assert cluster.run(*advice.split()).exit_code == 0
+    assert hosts.restarted == ["two"]
