@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from socket import gethostname
 from typing import TYPE_CHECKING
 
 from swarmlet.api.v1.control_pb2_grpc import CommandsServicer
@@ -42,6 +43,7 @@ class DaemonConfig:
     """For service addresses and published ports: "ipvs", "nftables", or "auto" for the first that works."""
     docker_host: str = ""
     hostname: str = ""
+    """Empty: the host's. Read `node_name`."""
     log_level: str = "info"
     log_format: str = "text"
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN
@@ -62,3 +64,8 @@ class DaemonConfig:
     """For a swarm that has set none. Empty: the swarm's root then signs for all names of routes."""
     raft: RaftSettings | None = None
     """None: the defaults."""
+
+    @property
+    def node_name(self) -> str:
+        """Read anew each time: a host may be renamed between leaving a swarm and joining one."""
+        return self.hostname or gethostname()

@@ -7,7 +7,6 @@ import contextlib
 import functools
 import os
 import random
-import socket
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import replace
@@ -112,9 +111,8 @@ class Daemon:
     def __init__(
         self, config: DaemonConfig, *, rng: random.Random, passed: Sequence[PassedSocket] = ()
     ) -> None:
-        self.hostname = config.hostname or socket.gethostname()
         self.state_dir = config.state_dir
-        self._config = replace(config, hostname=self.hostname)
+        self._config = config
         self._rng = rng
         self._now = functools.partial(datetime.now, UTC)
         self._state = StateDir(config.state_dir)
@@ -130,6 +128,10 @@ class Daemon:
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Gets the error that keeps the node from continuing in its swarm."""
         self._runtime_name = ""
+
+    @property
+    def hostname(self) -> str:
+        return self._config.node_name
 
     # ---- life
 
@@ -286,7 +288,7 @@ class Daemon:
                 request.remote_address,
                 request.token,
                 availability=request.availability,
-                hostname=self._config.hostname,
+                hostname=self.hostname,
                 advertise_address=advertised,
             )
             _, port = split_address(listen)
@@ -390,7 +392,7 @@ class Daemon:
                         swarm.keystore.keys.ring,
                         node_id=before.node_id,
                         address=address,
-                        hostname=self._config.hostname,
+                        hostname=self.hostname,
                         now=self._now(),
                         rng=random.SystemRandom(),
                     )
@@ -464,7 +466,7 @@ class Daemon:
                     store,
                     node_id=identity.node_id,
                     address=address,
-                    hostname=self._config.hostname,
+                    hostname=self.hostname,
                     now=self._now,
                     rng=rng,
                 )
@@ -550,7 +552,7 @@ class Daemon:
                 choice,
                 self._config,
                 owner=membership.node_id,
-                hostname=self._config.hostname,
+                hostname=self.hostname,
                 directory=self._state.worker / "processes",
             )
 

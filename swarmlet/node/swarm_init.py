@@ -147,7 +147,7 @@ async def found_cluster(
         root_ca=root,
         cluster_id=swarm.identity.cluster_id,
         node_id=swarm.identity.node_id,
-        hostname=config.hostname,
+        hostname=config.node_name,
         address=swarm.membership.advertise_addr,
         options=request,
         rng=random.SystemRandom(),

@@ -356,6 +356,39 @@ async def test_large_answers_fit_the_smaller_packets_of_the_ingress_network(buil
             assert 1300 <= segment <= 1360
 
 
+@pytest.fixture
+def own_mesh(backend: PortBackend) -> Iterator[Mesh]:
+    """For a test that changes the hosts."""
+    with serving_mesh(backend) as built:
+        yield built
+
+
+async def test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames(own_mesh: Mesh) -> None:
+    built = own_mesh
+    await built.publish()
+    ip_batch(built.client.host.namespace.path.name, ["link set eth0 mtu 9001"])
+    ip_batch(built.tasks["red"].host.namespace.path.name, ["link set eth1 mtu 8951"])
+    ip_batch(built.names("one").namespace.name, ["link set ingress0 mtu 8951"])
+
+    await built.publish(built.port(PORT, "red"))
+
+    with built.client.connect(built.address_of("one"), PORT) as asking:
+        assert 1400 <= asking.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1460
+
+
+async def test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses(own_mesh: Mesh) -> None:
+    built = own_mesh
+    host = built.nodes["one"].host
+    # As the images of Oracle Cloud do.
+    rule = [built.iptables, "-A", "OUTPUT", "-d", "169.254.0.0/16", "-p", "tcp", "-j", "REJECT"]
+    host.run(lambda: subprocess.run(rule, check=True))
+
+    await built.publish(built.port(PORT, "red"))
+
+    for address in ("127.0.0.1", host.address):
+        assert Client(host).send_request(address, PORT)[0] == "red"
+
+
 def from_port(built: Mesh, port: int, node: str) -> socket.socket:
     """A connection of the client's from this port of its own."""
 

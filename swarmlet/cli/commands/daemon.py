@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket as sockets
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -111,7 +110,7 @@ def _parse_restart_grace(text: str) -> timedelta:
 @click.option("--cert-expiry-min", type=Flag("duration", parse_positive_duration, DURATION), hidden=True)
 # Labs and tests set the variable to "none", so that no route there leads to a public authority.
 @click.option("--acme-directory", default="letsencrypt", envvar="SWARMLET_ACME_DIRECTORY", hidden=True)
-@click.option("--hostname", default=sockets.gethostname, metavar="string", help="Name of this node")
+@click.option("--hostname", default="", metavar="string", help="Name of this node (default: the host's name)")
 @click.option(
     "--restart-grace",
     type=Flag("duration", _parse_restart_grace, f"{DURATION}, at most 1h"),

@@ -134,7 +134,7 @@ class HostSide:
 
     def remove(self) -> None:
         if has_iptables():
-            self._iptables.remove(["filter"])
+            self._iptables.remove(["filter", "filter OUTPUT"])
         self._dockers_address.remove()
         self._without_users = None
         link = _link(self._names.link)
@@ -159,12 +159,15 @@ class HostSide:
         broken = self._iptables.differing()
         link = self._names.link
         accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT", *_host_mode_rules()]
+        # Oracle Cloud's images reject all packets to link-local addresses in OUTPUT. The match is by address:
+        # there a translated packet still has the interface that was chosen for its former destination.
+        own = {"filter OUTPUT": Rules(f"-d {INNER_END.ip}/32", ["-m conntrack --ctstate DNAT -j ACCEPT"])}
         try:
             # Packets that users refuse in DOCKER-USER must not reach published ports either.
-            self._iptables.settle({"filter": Rules("", [*self._guard, f"-j {_USERS_CHAIN}", *accept])})
+            self._iptables.settle({"filter": Rules("", [*self._guard, f"-j {_USERS_CHAIN}", *accept]), **own})
             self._without_users = None
         except BalancerFailed:
-            self._iptables.write({"filter": Rules("", [*self._guard, *accept])})
+            self._iptables.write({"filter": Rules("", [*self._guard, *accept]), **own})
             self._without_users = rule_state()
         return int(broken > 0)
 
@@ -224,9 +227,9 @@ class NamespaceSide:
             return missing + _addressed(kernel, link.index, own)
 
     def mtu(self) -> int:
-        """The MTU of the ingress network; Ethernet's if there is none yet."""
+        """The smaller MTU of the ingress network and of the link to the host, which has Ethernet's."""
         link = _link(INGRESS_INSIDE)
-        return ETHERNET_MTU if link is None else link.mtu
+        return ETHERNET_MTU if link is None else min(link.mtu, ETHERNET_MTU)
 
 
 def _host_mode_rules() -> list[str]:
