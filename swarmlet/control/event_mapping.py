@@ -10,6 +10,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.filters import Wanted, has_labels, has_prefix
 from swarmlet.rules.volumes import volume_names
+from swarmlet.store.certificates import served_content
 from swarmlet.store.tables import StoredObject, kind_of
 from swarmlet.store.watch import Change
 
@@ -36,7 +37,7 @@ def is_event(change: Change) -> bool:
     if isinstance(change.current, pb.Task):
         return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
     if isinstance(change.current, pb.Certificate):
-        return change.differs(lambda certificate: certificate.issued.fingerprint)
+        return change.differs(lambda certificate: served_content(certificate.issued))
     if isinstance(change.current, pb.VolumeClaim) and new is None and change.current.spec.released:
         return False
     return old is None or new is None or bool(_difference(old, new)) or old.spec != new.spec

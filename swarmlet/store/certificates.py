@@ -28,10 +28,15 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
 
 
 def coverage_of(certificate: pb.Certificate) -> object:
-    """What `certificate_for` depends on, to tell whether a change of the certificate matters."""
+    """What `certificate_for` depends on and what routers serve, to tell whether a change matters."""
     is_wildcard = certificate.spec.name.startswith("*.")
     problems = is_wildcard and (bool(certificate.unreachable), certificate.HasField("failure"))
-    return certificate.spec, certificate.issued.fingerprint, problems
+    return certificate.spec, served_content(certificate.issued), problems
+
+
+def served_content(issued: pb.IssuedCertificate) -> tuple[str, str]:
+    """What tells certificates apart. The fingerprint covers the leaf and so its key, but not the chain."""
+    return issued.fingerprint, issued.chain_pem
 
 
 def challenge_thumbprint(view: Tables) -> str:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from hashlib import sha256
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.routes.router import is_router
-from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of
+from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of, served_content
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change
@@ -46,11 +47,15 @@ class RouterSecrets:
 
     @property
     def certificates(self) -> Mapping[str, pb.IssuedCertificate]:
-        """The issued certificates of all routes, by fingerprint."""
+        """The issued certificates of all routes, by a digest of their whole chain.
+
+        Agents of every version know a certificate only by the key that it is sent with. So one that is added
+        again with its chain must get another, which the fingerprint of its leaf is not.
+        """
         if self._certificates is None:
             view = self._store.view
             found = filter(None, (certificate_for(view, host) for host in routed_hosts(view)))
-            self._certificates = {c.issued.fingerprint: c.issued for c in found if c.HasField("issued")}
+            self._certificates = {_key_of(c.issued): c.issued for c in found if c.HasField("issued")}
         return self._certificates
 
     def passwords_for(self, node_id: str) -> Mapping[str, str]:
@@ -108,6 +113,10 @@ class RouterAssignments:
             issued = certificates[fingerprint]
             sent.certificates.add(fingerprint=fingerprint, chain_pem=issued.chain_pem, key_pem=issued.key_pem)
         self._fingerprints = set(certificates)
+
+
+def _key_of(issued: pb.IssuedCertificate) -> str:
+    return sha256("".join(served_content(issued)).encode()).hexdigest()
 
 
 def _knows_options(node: pb.Node) -> bool:

@@ -1,5 +1,7 @@
 """What nodes are told of routes, and who gets the keys of their certificates."""
 
+import pytest
+
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.manager.router import router_spec
@@ -18,7 +20,8 @@ def a_certificate(name):
     return pb.Certificate(id=name, spec=pb.CertificateSpec(name=name), issued=issued)
 
 
-async def test_keys_of_routed_names_go_to_nodes_with_a_router_for_as_long_as_they_have_one():
+@pytest.mark.parametrize("changes", ["fingerprint", "chain_pem"])
+async def test_keys_of_routed_names_go_to_nodes_with_a_router_for_as_long_as_they_have_one(changes):
     edge, other = a_node(), a_node()
     router = pb.Service(id="router", spec=router_spec(pb.RouterConfig()))
     task = a_task(router, 0, node_id=edge.id, endpoint=pb.Endpoint(spec=router.spec.endpoint_spec))
@@ -28,7 +31,7 @@ async def test_keys_of_routed_names_go_to_nodes_with_a_router_for_as_long_as_the
 
     def renew(tx):
         with tx.edit(tx.view.certificates.get("a.test")) as changed:
-            changed.issued.fingerprint = "a.test 2"
+            setattr(changed.issued, changes, "another")
 
     async with leading(store) as dispatcher:
         with_router, without = [await FakeAgent(dispatcher, node.id).connect() for node in (edge, other)]
@@ -37,10 +40,12 @@ async def test_keys_of_routed_names_go_to_nodes_with_a_router_for_as_long_as_the
         await store.update(lambda tx: tx.delete(pb.Task, task.id))
         await with_router.until(lambda: len(with_router.for_router) == 3)
 
+        first, second = (sent.certificates[0].fingerprint for sent in with_router.for_router[:2])
+        assert first != second
         assert [
             ([pair.fingerprint for pair in sent.certificates], sent.removed_fingerprints, sent.thumbprint)
             for sent in with_router.for_router
-        ] == [(["a.test 1"], [], "print"), (["a.test 2"], ["a.test 1"], "print"), ([], ["a.test 2"], "")]
+        ] == [([first], [], "print"), ([second], [first], "print"), ([], [second], "")]
         assert without.for_router == []
         await with_router.close()
         await without.close()
