@@ -27,6 +27,8 @@ ENTRYPOINT = (
 )
 
 _PEM = re.compile(r"^-----BEGIN ([A-Z ]{1,40})-----\n[A-Za-z0-9+/=\n]*-----END \1-----$", re.MULTILINE)
+_GLUED_PEM = re.compile(r".-----BEGIN [A-Z ]{1,40}-----$")
+"""What `cat` makes of a file that does not end with a line break, and a key."""
 _VARIABLE = re.compile(r"(?:export +)?(\w+) *= *(.*)")
 _COMMENT_AFTER_QUOTES = re.compile(r"""("[^"]*"|'[^']*')\s+#""")
 _HOST_KEY = re.compile(r"\S+ (?:ssh|ecdsa|sk)-\S+ [A-Za-z0-9+/=]+(?: .*)?")
@@ -68,6 +70,11 @@ def parse_credentials(data: bytes, repository: str) -> Credentials:
     for number, line in enumerate(map(str.strip, lines), start=1):
         if not line or line.startswith("#"):
             continue
+        if _GLUED_PEM.search(line):
+            raise InvalidArgument(
+                f"line {number} ends with the beginning of a key or certificate: put a line break before "
+                "its -----BEGIN"
+            )
         if (variable := _VARIABLE.fullmatch(line)) and _KNOWN.fullmatch(variable[1]) and "\0" not in line:
             found.variables[variable[1]] = _unquoted(variable[2])
         elif _HOST_KEY.fullmatch(line):

@@ -30,6 +30,8 @@ def test_secret_is_read_as_people_save_it(encoding, newline):
     [
         ("hidden", S3, "line 1 is neither"),
         (f"{KEY}RESTIC_PASWORD=hidden", S3, "line 4 is neither"),
+        (PASSWORDS.strip() + KEY, SFTP, "line 2 ends with the beginning of a key"),
+        (PASSWORDS + HOST_KEY.strip() + KEY, SFTP, "line 3 ends with the beginning of a key"),
         ("RESTIC_PASSWORD=hidden", S3, "no line SWARMLET_BACKUP_PASSPHRASE="),
         (PASSWORDS.replace("hidden1", ""), S3, "no line RESTIC_PASSWORD="),
         (PASSWORDS.replace("hidden1", "hidden2"), S3, "must differ"),
