@@ -53,6 +53,15 @@ def boot_time() -> float:
     return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + after_boot
 
 
+def out_of_memory_kills() -> int:
+    """Returns how many processes the kernel has killed for lack of memory since its start; 0 if unknown."""
+    try:
+        counters = dict(line.split() for line in (_PROC / "vmstat").read_text().splitlines())
+    except OSError:
+        return 0
+    return int(counters.get("oom_kill", 0))
+
+
 def boot_id() -> str:
     """Returns the kernel's boot id. Records with another one are of processes that are gone."""
     return (_PROC / "sys/kernel/random/boot_id").read_text().strip()

@@ -16,6 +16,10 @@ if [ "${4:-}" != inside ]; then
     for setting in cpuset.cpus cpuset.mems; do
       [ ! -e "$hierarchy/$group/$setting" ] || cat "$hierarchy/$setting" >"$hierarchy/$group/$setting"
     done
+    for setting in memory.limit_in_bytes memory.max; do
+      [ ! -e "$hierarchy/$group/$setting" ] || [ -z "${MACHINE_MEMORY:-}" ] ||
+        echo "$MACHINE_MEMORY" >"$hierarchy/$group/$setting"
+    done
     echo 0 >"$hierarchy/$group/cgroup.procs"
   done
   exec unshare --cgroup sh "$0" "$directory" "$name" "$group" inside

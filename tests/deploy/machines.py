@@ -34,13 +34,14 @@ class Machines:
     log = "boot.log"
     """Of each machine, in its directory."""
 
-    def __init__(self, directory: Path, disk: Path | None = None) -> None:
-        """`disk` is a root file system to use in place of this machine's."""
+    def __init__(self, directory: Path, disk: Path | None = None, memory: str = "") -> None:
+        """`disk` is a root file system to use in place of this machine's. `memory` limits each, e.g. "1G"."""
         self.directory = directory
         self._group = directory.name
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._marker = {**os.environ, "SWARMLET_MACHINES": str(directory), "MACHINE_DISK": str(disk or "")}
         self._marker["MACHINE_PYTHON"] = sys.prefix
+        self._marker["MACHINE_MEMORY"] = memory
         self.key = directory / "key"
         (directory / "wheels").mkdir()
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key], check=True)
@@ -192,6 +193,16 @@ class Machines:
 def machines_in_memory(disk: Path | None = None) -> Iterator[Machines]:
     """None is booted yet. In memory, because whole systems are written and deleted again."""
     machines = Machines(Path(tempfile.mkdtemp(prefix="swdep-", dir="/dev/shm")), disk)
+    try:
+        yield machines
+    finally:
+        machines.close()
+
+
+@contextmanager
+def small_machines(disk: Path) -> Iterator[Machines]:
+    """With what the kernel leaves of 1 GB. Their files are on the disk: in memory they would count too."""
+    machines = Machines(Path(tempfile.mkdtemp(prefix="swdep-", dir="/var/tmp")), disk, memory="900M")
     try:
         yield machines
     finally:

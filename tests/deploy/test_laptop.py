@@ -1,6 +1,7 @@
 """docs/tutorial/first-steps.md: from a laptop and three new servers to a site that survives a loss.
 
-The servers have another Debian and Python than the laptop, and no engine. The tests run in order.
+The servers have another Debian and Python than the laptop, no engine, and 1 GB of memory.
+The tests run in order.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import pytest
 
 from swarmlet.lab import router_image
 from tests.deploy.laptop import SHARED_KERNEL, client_of
-from tests.deploy.machines import machines_in_memory
+from tests.deploy.machines import small_machines
 from tests.deploy.site import until, why_not
 from tests.documentation import ROOT
 from tests.engine.engine import EngineMissing, root_file_system
@@ -48,7 +49,7 @@ def client():
     except EngineMissing as reason:
         pytest.skip(str(reason))
     disk = subprocess.check_output([ROOT / "tools/debian_root.sh", "trixie-server"], text=True).strip()
-    with machines_in_memory(disk) as machines, client_of(machines) as client:
+    with small_machines(disk) as machines, client_of(machines) as client:
         client.boot(*NODES)
         for name in NODES:
             client.add_user(name, "ann")
@@ -110,6 +111,37 @@ def test_five_commands_make_a_site(client, pebble):
     assert pebble.orders == [SHOP]
 
 
+def test_a_task_that_takes_all_memory_is_the_one_that_dies(client, pebble):
+    programs = "systemctl show -p MainPID swarmlet docker ssh; docker ps -q"
+    before = client.sh("node1", programs)
+    client.swarmlet(
+        "service create -d --name hog --no-resolve-image --restart-condition none "
+        f"--constraint node.hostname==node1 {IMAGE} sh -c 'a=x; while :; do a=$a$a; done'"
+    )
+
+    errors = "--timeout 2m service ps --no-trunc --format '{{.Error}}' hog"
+    until(lambda: "its node ran out of memory" in client.swarmlet(errors), "hog dies", timeout=200, pause=2)
+
+    assert client.sh("node1", programs) == before
+    assert serves(client, pebble, "node1")
+    client.swarmlet("service rm hog")
+
+
+def test_a_service_that_publishes_port_22_leaves_ssh_alone(client):
+    create = f"service create -q --name git --no-resolve-image --stop-grace-period 1s -p 22:80 {IMAGE}"
+
+    refusal = client.swarmlet(f"{create} busybox httpd -f -p 80", 1)
+
+    for name in NODES:
+        assert (
+            f"{name}: published port 22/tcp of git does not answer: it is in use on the host by ssh"
+            in refusal
+        )
+    client.disconnect()
+    assert "node2: published port 22/tcp is not served" in client.swarmlet("node ls")
+    client.swarmlet("service rm git")
+
+
 @pytest.mark.parametrize("lost", NODES)
 def test_the_site_and_the_commands_survive_the_loss_of_a_host(client, pebble, lost):
     client.machines.power_off([lost])
@@ -125,3 +157,14 @@ def test_the_site_and_the_commands_survive_the_loss_of_a_host(client, pebble, lo
     client.machines.boot(lost)
     until(lambda: serves(client, pebble, lost), f"{lost} serves again", timeout=400, pause=2)
     assert pebble.orders == [SHOP]
+
+
+def test_a_renamed_server_joins_under_its_new_name(client):
+    host = f"ann@{client.machines.address('node3')}"
+    client.swarmlet("node demote node3")
+    until(lambda: client.sh("node3", "swarmlet swarm leave 2>/dev/null || true"), "node3 has left", pause=1)
+    client.sh("node3", "hostname renamed")
+
+    client.swarmlet(f"node add {SHARED_KERNEL} {host}")
+
+    assert "renamed Ready" in client.swarmlet("node ls --format '{{.Hostname}} {{.Status}}'")

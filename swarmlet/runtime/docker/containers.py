@@ -31,6 +31,7 @@ from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
+from swarmlet.runtime.procfs import out_of_memory_kills
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet
 
@@ -55,6 +56,8 @@ class Container(ContainerState):
     """Those that the engine has sent to it, by its events."""
     is_watched: bool = False
     """Whether the engine's events have come without a gap since it was last known not to have ended."""
+    memory_kills_before: int = field(default_factory=out_of_memory_kills)
+    """The kernel's count when the daemon learned of the container."""
 
     @property
     def pid(self) -> int:

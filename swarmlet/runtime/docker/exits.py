@@ -24,6 +24,8 @@ _DETAILS_TIMEOUT_SECONDS = 2.0
 """The task's replacement waits meanwhile."""
 _POWER_LOSS = "ended when its node lost power or crashed"
 _PROBABLY_OUT_OF_MEMORY = "killed, probably because it ran out of memory"
+_NODE_OUT_OF_MEMORY = "killed because its node ran out of memory"
+_PROBABLY_NODE_OUT_OF_MEMORY = "killed, probably because its node ran out of memory"
 _SIGRTMIN = 34
 
 
@@ -49,12 +51,18 @@ async def health_output(engine: Engine, container: Container) -> str:
 
 def _memory_cause(container: Container, state: Json) -> str:
     """Returns the cause if the container has ended for lack of memory, or seems to have; else empty."""
+    has_limit = container.inspected.get("HostConfig", {}).get("Memory")
     if state.get("OOMKilled"):
-        return OUT_OF_MEMORY
+        return OUT_OF_MEMORY if has_limit else _NODE_OUT_OF_MEMORY
     # containerd misses the kernel's notice now and then, most often right after the start.
     is_unexplained = state.get("ExitCode") == 128 + signal.SIGKILL and signal.SIGKILL not in container.signals
-    has_limit = container.inspected.get("HostConfig", {}).get("Memory")
-    return _PROBABLY_OUT_OF_MEMORY if is_unexplained and has_limit else ""
+    if not is_unexplained:
+        return ""
+    if has_limit:
+        return _PROBABLY_OUT_OF_MEMORY
+    # With control groups v1 the engine never hears of a kill for the whole host's lack of memory.
+    has_killed = procfs.out_of_memory_kills() > container.memory_kills_before
+    return _PROBABLY_NODE_OUT_OF_MEMORY if has_killed else ""
 
 
 async def _state(engine: Engine, container: Container) -> Json:
