@@ -50,7 +50,7 @@ def add(
 
     A host with the name or address of a Down node replaces that node, and gets its labels and role.
     """
-    from swarmlet.cli.commands.network.diagnose import diagnose
+    from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
     from swarmlet.cli.migration.move import requested_move
     from swarmlet.cli.provision.enroll import add_nodes
     from swarmlet.cli.provision.host import hosts_from
@@ -63,6 +63,7 @@ def add(
     else:
         kernel_settings = not given["no_kernel_settings"]
         client = add_nodes(options, hosts, request, role=role or "", kernel_settings=kernel_settings)
+    is_sound = diagnose_new_nodes(client)
     down = [node for node in client.find(pb.Node) if node.status.state == pb.NODE_STATE_DOWN]
     warn(
         f"WARNING: manager {node.description.hostname} is Down, and still counts for the majority. If it is "
@@ -70,7 +71,7 @@ def add(
         for node in down
         if node.manager_status.reachability == pb.REACHABILITY_UNREACHABLE
     )
-    if not diagnose(client, "", as_json=False, known_down={node.id for node in down}):
+    if not is_sound:
         raise CliError(
             'failed at the step "diagnose the network": the hosts have joined, but there are the problems '
             'above.\nRun "swarmlet network diagnose" when they are fixed.'

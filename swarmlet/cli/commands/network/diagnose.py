@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+import time
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -18,21 +19,49 @@ from swarmlet.transport.ttrpc.blocking import CallFailed
 from swarmlet.util.plurals import counted
 
 TIMEOUT_SECONDS = 300.0
+SETTLE_SECONDS = 20.0
+"""How long a problem after a join has to last: several rounds of the nodes' own repairs."""
+SILENT_NODE_SECONDS = 120.0
+"""The same while a node does not report: a new leader takes over a minute to find it Down."""
+AGAIN_SECONDS = 2.0
 _HEADERS = {"Node": "NODE", "Network": "NETWORK", "Finding": "FINDING"}
 _ALL = "*"
 """Shown instead of a node or a network for findings that concern all."""
 _SEVERITIES = {pb.FINDING_SEVERITY_PROBLEM: "problem", pb.FINDING_SEVERITY_NOTE: "note"}
 
 
-def diagnose(client: Client, reference: str, *, as_json: bool, known_down: Collection[str] = ()) -> bool:
-    """Prints the findings; returns whether there are no problems. Raises CliError.
+def diagnose(client: Client, reference: str, *, as_json: bool) -> bool:
+    """Prints the findings; returns whether there are no problems. Raises CliError."""
+    return _print(client, *_collect(client, reference), as_json=as_json)
 
-    Findings about the nodes with the ids `known_down` are only notes.
+
+def diagnose_new_nodes(client: Client) -> bool:
+    """Like `diagnose`, for all networks right after nodes have joined. Nodes that are Down are only notes.
+
+    A node is Ready once it has a session. Its address on the ingress network, and the other nodes' entries
+    for it, follow a moment later. And a node that is gone still counts as Ready for a while, as the former
+    entries of a restored swarm do. So problems count only if they last.
     """
-    reports, diagnosis = _collect(client, reference)
-    for finding in diagnosis.findings:
-        if finding.node_id in known_down:
-            finding.severity = pb.FINDING_SEVERITY_NOTE
+    began, is_announced = time.monotonic(), False
+    while True:
+        reports, diagnosis = _collect(client, "")
+        down = {node.id for node in client.find(pb.Node) if node.status.state == pb.NODE_STATE_DOWN}
+        for finding in diagnosis.findings:
+            if finding.node_id in down:
+                finding.severity = pb.FINDING_SEVERITY_NOTE
+        kinds = {each.kind for each in diagnosis.findings if each.severity == pb.FINDING_SEVERITY_PROBLEM}
+        seconds_max = SILENT_NODE_SECONDS if "no-report" in kinds else SETTLE_SECONDS
+        if not kinds or time.monotonic() - began >= seconds_max:
+            return _print(client, reports, diagnosis, as_json=False)
+        if not is_announced:
+            is_announced = True
+            click.echo("Waiting for the network to settle", err=True)
+        time.sleep(AGAIN_SECONDS)
+
+
+def _print(
+    client: Client, reports: Sequence[pb.NodeNetworkReport], diagnosis: pb.NetworkDiagnosis, *, as_json: bool
+) -> bool:
     hosts = hostnames(client)
     names = {network.id: network.spec.name for network in client.find(pb.Network)}
     problems = sum(each.severity == pb.FINDING_SEVERITY_PROBLEM for each in diagnosis.findings)

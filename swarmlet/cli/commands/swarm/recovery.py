@@ -145,7 +145,7 @@ def _recovery_of(options: GlobalOptions, hosts: Sequence[Host]) -> pb.Recovery:
 
 def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, settings: Settings) -> None:
     """Makes each host a node with the role and labels of those that it replaces."""
-    from swarmlet.cli.commands.network.diagnose import diagnose
+    from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
 
     planned = {host.hostname: host for host in recovery.hosts}
     client = options.connect()
@@ -164,7 +164,7 @@ def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, 
             client.update(pb.Node, enroll.node_id_of(options, host), label)
         if plan.replaces:
             host.say(f"{host.hostname} takes the place of {', '.join(sorted(set(plan.replaces.values())))}")
-    if len(hosts) > 1 and not diagnose(client, "", as_json=False):
+    if len(hosts) > 1 and not diagnose_new_nodes(client):
         warn(['WARNING: the network has the problems above; see "swarmlet network diagnose"'])
 
 

@@ -2,10 +2,12 @@
 
 import itertools
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.cli.commands.network import diagnose
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.provision import replace
 from swarmlet.rules.volumes import VolumeKey
@@ -98,6 +100,46 @@ def test_an_unrelated_down_manager_is_a_warning_and_no_failure(servers, lost):
     assert result.exit_code == 0 and f"node rm --uninstall {lost.id}" in result.output
     assert "node3 10.0.0.3 down votes" in servers.nodes() and "node4 10.0.0.4" in servers.nodes()
     assert servers.run("network diagnose").exit_code == 1
+
+
+@pytest.mark.parametrize("passes", [True, False])
+def test_only_a_fault_of_the_network_that_lasts_is_a_failure(servers, monkeypatch, passes):
+    manager, reports = servers.node(1), servers.cluster.desk.reports.reports
+    servers.by_address["10.0.0.4"] = Server("node4")
+    report = pb.NetworkReport(errors=["no manager has told this node of its networks yet"])
+    reports.append(pb.NodeNetworkReport(node_id=manager.id, report=report))
+    pauses = []
+
+    def sleep(seconds):
+        pauses.append(seconds)
+        if passes:
+            reports.clear()
+
+    monkeypatch.setattr(diagnose, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
+
+    result = servers.run("node add root@10.0.0.4")
+
+    assert (result.exit_code, "no manager has told" in result.output) == ((0, False) if passes else (1, True))
+
+
+def test_a_node_that_is_gone_but_not_down_yet_is_no_failure(servers, monkeypatch):
+    servers.node(1)
+    former, pauses = servers.node(2, WORKER), []
+    servers.by_address["10.0.0.4"] = Server("node4")
+    servers.cluster.desk.reports.reports.append(pb.NodeNetworkReport(node_id=former.id, error="away"))
+
+    def find_down(transaction):
+        with transaction.edit(transaction.get(pb.Node, former.id)) as changed:
+            changed.status.state = pb.NODE_STATE_DOWN
+
+    def sleep(_):
+        pauses.append(30)
+        if sum(pauses) == 60:
+            servers.change(find_down)
+
+    monkeypatch.setattr(diagnose, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
+
+    assert servers.run("node add root@10.0.0.4").exit_code == 0
 
 
 def test_a_name_that_a_ready_node_has_too_replaces_nothing(servers, lost):
