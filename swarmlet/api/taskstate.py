@@ -15,7 +15,7 @@ MISPLACED = "assigned node no longer meets constraints"
 """The error of a task that is stopped for this reason, as in Docker."""
 BACKUP_SERVICE = "swarmlet-backup"
 """The service id and name of the one-off tasks that run restic. There is no such service."""
-_PERIOD_NS_MIN = 60 * 10**9
+PERIOD_NS_MIN = 60 * 10**9
 
 
 def is_terminal(state: TaskState.ValueType) -> bool:
@@ -45,7 +45,7 @@ def is_periodic_run(task: pb.Task) -> bool:
     """
     return (
         task.status.state == pb.TASK_STATE_COMPLETE
-        and task.spec.restart_policy.delay_ns >= _PERIOD_NS_MIN
+        and task.spec.restart_policy.delay_ns >= PERIOD_NS_MIN
         and not (task.endpoint.spec.ports or task.endpoint.spec.routes)
     )
 

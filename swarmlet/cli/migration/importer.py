@@ -19,7 +19,7 @@ from swarmlet.cli.migration.conflicts import conflicts
 from swarmlet.cli.migration.engine import Engine
 from swarmlet.cli.migration.plan import Plan, make_plan, role_constraints
 from swarmlet.cli.migration.secrets import read_secrets
-from swarmlet.cli.migration.source import DockerSwarm, hostname_of, read_swarm
+from swarmlet.cli.migration.source import DockerSwarm, attached_containers, hostname_of, read_swarm
 from swarmlet.cli.requests import kind_of, warn
 from swarmlet.control.validation.holds import WAITS_FOR
 from swarmlet.rules.volumes import expected_node_id
@@ -64,7 +64,13 @@ def preview_import(manager: Engine) -> None:
     """Prints what an import would do, and changes nothing. Raises CliError with what it would refuse."""
     with manager.host.step("read Docker's swarm"):
         swarm = read_swarm(manager)
+        containers = attached_containers(manager, swarm)
     plan = make_plan(swarm)
+    plan.changes += (
+        f"container {container} on {hostname} is on network {network}: before that host moves, run "
+        f'"docker network disconnect {network} {container}" there, and connect it again afterwards'
+        for hostname, container, network in containers
+    )
     if any(node["Spec"]["Role"] == "worker" for node in swarm.nodes):
         plan.changes += (
             f"service {spec.name} has {' and '.join(roles)}, and the first host that moves becomes a manager"

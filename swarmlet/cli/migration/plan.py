@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import PERIOD_NS_MIN
 from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.engine import Json
 from swarmlet.cli.migration.secrets import why_unreadable
@@ -26,6 +27,8 @@ from swarmlet.rules.volumes import SHARED, VolumeKey, is_local, local_mounts, vo
 _NODE_ID = re.compile(r"\s*node\.id\s*([!=]=)\s*(\w+)\s*", re.IGNORECASE)
 _ID_TEMPLATE = re.compile(r"\.(Node|Service)\.ID\b")
 _ROLE = re.compile(r"\s*node\.role\b", re.IGNORECASE)
+_DOCKER_DELAY_NS = 5 * 10**9
+"""The restart delay of a service that sets none."""
 _UNFINISHED = {
     "updating": 'is under way: wait for it, or run "docker service rollback {}"',
     "paused": 'is paused: run "docker service rollback {}"',
@@ -78,6 +81,7 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> Plan:
             continue
         places, unnamed = swarm.slots_of(service), _unnamed(swarm, spec)
         changes = [*_replace_node_ids(spec, swarm.nodes), *_losses(spec, service, unnamed)]
+        changes += _short_period(spec, (each for each in swarm.tasks if each["ServiceID"] == service["ID"]))
         if spec.mode.HasField("replicated") and (unnamed or _data_mounts(spec)):
             slots[name], plan.hosts[name] = places, set(places.values()) or _only_host(task, nodes)
             if places and not stopped_state(service):
@@ -166,6 +170,18 @@ def _losses(spec: pb.ServiceSpec, service: Json, unnamed: Iterable[Storage]) -> 
         yield (
             f"service {spec.name} gets an empty volume at {each.target}, as the volume has no name: "
             "the move of its host refuses if that has files"
+        )
+
+
+def _short_period(spec: pb.ServiceSpec, tasks: Iterable[Json]) -> Iterator[str]:
+    """Reports a command that a restart delay repeats too often to count as periodic."""
+    policy = spec.task_template.restart_policy
+    is_short = _DOCKER_DELAY_NS < policy.delay_ns < PERIOD_NS_MIN
+    is_repeated = policy.condition == pb.RESTART_CONDITION_ANY and not spec.endpoint_spec.ports
+    if is_short and is_repeated and any(task["Status"].get("State") == "complete" for task in tasks):
+        yield (
+            f"service {spec.name} ends and is repeated every {policy.delay_ns // 10**9} s, so commands that "
+            "wait for it fail: give it a restart delay of a minute or more, or deploy with --detach"
         )
 
 

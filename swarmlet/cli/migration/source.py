@@ -97,6 +97,23 @@ def read_swarm(manager: Engine) -> DockerSwarm:
     )
 
 
+def attached_containers(manager: Engine, swarm: DockerSwarm) -> list[tuple[str, str, str]]:
+    """Returns host, short id and network of each container outside of services that is on an overlay.
+
+    A manager knows those of all hosts, as tasks that it lists only on request. Raises CliError.
+    """
+    hostnames = {node["ID"]: hostname_of(node) for node in swarm.nodes}
+    tasks = manager.get(f"/tasks?filters={quote(json.dumps({'runtime': ['attachment']}))}")
+    return sorted(
+        (hostnames[task["NodeID"]], container["ContainerID"][:12], each["Network"]["Spec"]["Name"])
+        for task in tasks
+        if (container := task.get("Spec", {}).get("NetworkAttachmentSpec"))
+        and task["NodeID"] in hostnames
+        and _runs(task)
+        for each in task.get("NetworksAttachments") or ()
+    )
+
+
 def is_manager(engine: Engine) -> bool:
     return bool(engine.get("/info")["Swarm"].get("ControlAvailable"))
 

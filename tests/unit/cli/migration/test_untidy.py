@@ -304,3 +304,32 @@ def test_the_hold_follows_a_path_that_is_moved_to_another_host(servers, docker, 
     done = servers.run(f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s")
 
     assert done.exit_code == 1 and "add the constraint node.hostname==host2" in done.output
+
+
+def test_the_dry_run_names_plain_containers_on_overlays_of_all_hosts(servers, docker):
+    task = {
+        **a_docker_task("", "host2", slot=0),
+        "NetworksAttachments": [{"Network": {"Spec": {"Name": "n"}}}],
+    }
+    task["Spec"] = {"Runtime": "attachment", "NetworkAttachmentSpec": {"ContainerID": HEX}}
+    task["Status"]["State"] = task["DesiredState"] = "running"
+    docker.swarm.tasks.append(task)
+
+    output = succeed(servers, DRY_RUN)
+
+    assert f"container {HEX[:12]} on host2 is on network n" in output
+    assert f"docker network disconnect n {HEX[:12]}" in output
+
+
+@pytest.mark.parametrize(
+    ("seconds", "state", "is_named"),
+    [(45, "complete", True), (60, "complete", False), (5, "complete", False), (45, "running", False)],
+)
+def test_a_command_that_is_repeated_within_a_minute_is_named(seconds, state, is_named):
+    service, task = a_docker_service("tick"), a_docker_task("tick", "a")
+    service["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "any", "Delay": seconds * 10**9}
+    task["Status"]["State"] = state
+
+    changes = plan_of(service, task).changes
+
+    assert any("repeated every" in change for change in changes) == is_named
