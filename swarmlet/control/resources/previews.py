@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.control.resources.services import Services
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.resources.services import Services, check_references
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.rules.losses import describe_loss
-from swarmlet.store.losses import losses
+from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.store.tables import Tables
 
 PlacementTrial = Callable[
@@ -28,7 +30,7 @@ class Previews(Services):
 
     async def preview_losses(self, request: pb.PreviewLossesRequest) -> pb.PreviewLossesResponse:
         """Returns what the change would lose, and changes nothing."""
-        return pb.PreviewLossesResponse(losses=losses(self.store.view, request))
+        return pb.PreviewLossesResponse(losses=await self.find_losses(self.store.view, request, self.now()))
 
     async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:
         """Returns what deploying the specs would change, and changes nothing.
@@ -40,7 +42,7 @@ class Previews(Services):
         for spec in request.specs:
             fill_defaults(spec)
         change = pb.PreviewLossesRequest(specs=request.specs, removed_service_ids=request.removed_service_ids)
-        lost = [] if request.losses_shown else losses(self.store.view, change)
+        lost = [] if request.losses_shown else await self.find_losses(self.store.view, change, self.now())
         for spec in request.specs:
             found = response.services.add(name=spec.name)
             current = self.store.view.services.by_name(spec.name)
@@ -53,6 +55,7 @@ class Previews(Services):
             is_known = current is not None and spec in (current.spec, current.previous_spec)
             if not is_known and not spec.endpoint_spec.is_router:
                 validate_service_spec(spec)
+            check_references(self.store.view, _with_stored_references(self.store.view, spec))
             before = None if current is None else current.spec
             warnings = [
                 *(describe_loss(loss) for loss in lost if loss.service == spec.name),
@@ -66,3 +69,17 @@ class Previews(Services):
             found.is_tried = found.name in unplaced
             found.unplaced.extend(unplaced.get(found.name, ()))
         return response
+
+
+def _with_stored_references(view: Tables, spec: pb.ServiceSpec) -> pb.ServiceSpec:
+    """A copy without the secrets and configs that a deployment has yet to store. Its client checks those."""
+    copy = deepcopy(spec)
+    container, stack = copy.task_template.container_spec, spec.labels.get(STACK_LABEL)
+    for secret in [each for each in container.secrets if each.secret_id in ("", each.secret_name)]:
+        container.secrets.remove(secret)
+    for config in [each for each in container.configs if each.config_id in ("", each.config_name)]:
+        container.configs.remove(config)
+    passwords = map(view.secrets.by_name, password_secrets(spec))
+    if stack and any(each is None or each.spec.labels.get(STACK_LABEL) == stack for each in passwords):
+        copy.endpoint_spec.ClearField("routes")
+    return copy

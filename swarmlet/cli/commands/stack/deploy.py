@@ -25,6 +25,7 @@ from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
 from swarmlet.compose.convert import Stack
+from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import Plan, make_plan
@@ -33,6 +34,7 @@ from swarmlet.stack.rollback import plan_rollback
 from swarmlet.stack.state import State, read_state
 
 RESOLUTIONS = ("always", "changed", "never")
+_AWAITED = re.compile(r"has its (?:volume|path) ([\w./-]+)")
 _LAST_LINES, _LOGS_SECONDS = 10, 5
 
 
@@ -76,7 +78,7 @@ def carry_out(
         return
     Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
     for name, node in claims:
-        click.echo(f"Claiming volume {name} for {node.description.hostname}")
+        click.echo(f"Claiming {describe_claimed(name)} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
@@ -108,7 +110,7 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
     version = next((s.spec_version.index for s in state.services.values() if s.id == service_id), 0)
     with suppress(CliError):
         tasks = client.find(pb.Task, pb.Filter(key="service", values=[service_id]))
-        for name in sorted({n for t in tasks for n in re.findall(r"has its volume ([\w.-]+)", t.status.err)}):
+        for name in sorted({name for task in tasks for name in _AWAITED.findall(task.status.err)}):
             yield f"`swarmlet volume release {name}` gives that data up; a cache needs pin_volumes: false"
         failed = [t for t in tasks if t.status.state == pb.TASK_STATE_FAILED and not t.one_off]
         task = max(failed, key=lambda t: t.created_at.ToNanoseconds(), default=None)

@@ -6,13 +6,18 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.wire import TOO_OLD
-from swarmlet.control.frontend import send_request
+from swarmlet.cli.losses import restarted
+from swarmlet.dashboard.stacks import cluster_of
+from swarmlet.manager.losses import losses_in_steps, outcome
+from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.outcome import LossTrial
+from swarmlet.rules.losses import describe_loss
 from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses
 from swarmlet.stack.rollback import rollback_target
-from swarmlet.store.losses import loss_warnings
-from tests.builders import a_cluster, a_config, a_node, a_service, a_task, make_store
+from tests.builders import NOW, a_cluster, a_config, a_node, a_service, a_task, make_store
 from tests.unit.control.fakes import make_desk
 
 UNNAMED = "a" * 64
@@ -20,6 +25,11 @@ VOLUME = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
 FOLDER = pb.Mount(
     type=pb.MOUNT_TYPE_VOLUME, source="data", target="/app", volume_options={"labels": {FOLDER_LABEL: ""}}
 )
+
+
+def loss_warnings(view, **change):
+    steps = losses_in_steps(view, pb.PreviewLossesRequest(**change), NOW)
+    return list(dict.fromkeys(describe_loss(loss) for loss in steps if loss is not None))
 
 
 def path(source, **fields):
@@ -36,11 +46,15 @@ def with_mounts(name, *mounts, replicas=1, **placement):
 
 def objects_of(service, *, unnamed=(), **inventory):
     """The service runs on the first of two nodes."""
-    home, task = a_node("one", id="one"), a_task(service, node_id="one")
+    home, task = a_node("one", id="one"), a_task(service, node_id="one", running_since={"seconds": 1})
     home.description.volumes.MergeFrom(pb.VolumeInventory(**inventory))
     for target in unnamed:
         task.status.container_status.unnamed_volumes.add(name=UNNAMED, target=target)
-    return home, a_node("two"), service, task
+    other = a_node("two", id="two")
+    for node in (home, other):
+        node.description.feature_level = FEATURE_LEVEL
+        node.description.volumes.keeps_folders = True
+    return home, other, service, task
 
 
 def of_drain(service, *others, **state):
@@ -111,18 +125,54 @@ def test_dropping_the_constraint_that_holds_a_path_is_said():
 
     (warning,) = loss_warnings(view, specs=[with_mounts("db", path("/srv/db")).spec])
 
-    assert "nothing holds service db to its data in the node's path /srv/db" in warning
+    assert "nothing holds service db to its path /srv/db" in warning
+
+
+def test_the_trial_copies_only_the_tasks_that_can_decide_where_the_changed_ones_go():
+    db, web = with_mounts("db", VOLUME), a_service("web", 100)
+    others = [a_task(web, slot, node_id="two") for slot in range(1, 101)]
+    view = make_store(a_cluster(), *objects_of(db, names=["data"]), web, *others).view
+
+    def copied(service):
+        trial = LossTrial(Change(view, pb.PreviewLossesRequest(specs=[restarted(service.spec)])), NOW)
+        list(trial.run())
+        return len(trial.before.tasks)
+
+    assert (copied(db), copied(web)) == (1, 0)
+
+
+def test_of_a_large_service_some_slots_are_tried_and_one_on_every_node(monkeypatch):
+    monkeypatch.setattr(outcome, "SLOTS_MAX", 3)
+    web = with_mounts("web", VOLUME, replicas=10)
+    nodes = [a_node("one", id="one"), a_node("two", id="two", availability=pb.NODE_AVAILABILITY_PAUSE)]
+    tasks = [a_task(web, n, node_id="one" if n < 10 else "two", running_since={}) for n in range(1, 11)]
+    view = make_store(a_cluster(), *nodes, web, *tasks).view
+
+    (warning,) = loss_warnings(view, specs=[restarted(web.spec)])
+
+    assert "without its volume data on two" in warning
+
+
+def test_a_volume_that_an_earlier_release_has_claimed_is_known_by_its_name_in_a_renamed_project():
+    node = a_node("one", id="one", description={"volumes": {"names": ["shop_dir-data"]}})
+    claim = pb.VolumeClaim(id="c", spec={"name": "shop_dir-data", "replica": 1, "node_id": "one"})
+    db = with_mounts("store_db", pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="store_dir-data", target="/data"))
+    view = make_store(a_cluster(), node, claim).view
+
+    (warning,) = loss_warnings(view, specs=[db.spec], stack="store", is_project=True)
+
+    assert 'write "name: shop"' in warning
 
 
 async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself():
     control = make_desk(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
 
-    async def older(operation, **fields):
-        if operation == "preview_losses":
-            raise FailedPrecondition(TOO_OLD)
-        return await send_request(control, operation, **fields)
+    async def too_old(request):
+        raise FailedPrecondition(TOO_OLD)
 
-    (loss,) = await read_losses(older, removed_node_ids=["one"])
+    control.preview_losses = too_old
+
+    (loss,) = await read_losses(cluster_of(control), removed_node_ids=["one"])
 
     assert (loss.kind, loss.service) == (pb.LOSS_KIND_LEFT_BEHIND, "db")
 
