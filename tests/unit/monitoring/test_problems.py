@@ -14,6 +14,7 @@ from swarmlet.monitoring.problems.detection import (
     health_of,
     manager_problems,
     node_problem,
+    port_problem,
     service_problem,
 )
 from swarmlet.monitoring.problems.gaps import gap_problem
@@ -322,3 +323,17 @@ def test_three_gaps_in_an_hour_are_a_problem_that_names_the_heartbeat_period_for
 
 def test_old_gaps_and_long_outages_are_no_problem_of_gaps() -> None:
     assert gap_problem([a_node_with_gaps("w1", (61, 4), (20, 300), (2, 4), (1, 4))], NOW_SECONDS) is None
+
+
+def test_a_published_port_that_a_program_of_a_node_has_is_a_problem() -> None:
+    node = a_node("one")
+    assert port_problem(node_row(node)) is None
+    node.description.port_conflicts.append("published port 22/tcp is not served")
+
+    problem = port_problem(node_row(node))
+
+    assert problem is not None
+    assert (problem.title, problem.reason) == (
+        "A program on one has a published port",
+        "published port 22/tcp is not served",
+    )
