@@ -36,6 +36,7 @@ RESTART_SECONDS = 60.0
 _PROTOCOLS: Final = {pb.PORT_PROTOCOL_TCP: "tcp", pb.PORT_PROTOCOL_UDP: "udp"}
 _KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _REPORTED_MAX = 20
+_CHECKED_AT_ONCE_MAX = 100
 
 log = structlog.get_logger(__name__)
 
@@ -108,7 +109,10 @@ class Reservation:
             doubtful -= self.published | self._conflicts.keys()
         if doubtful:
             own, found = await asyncio.to_thread(_look_at, doubtful)
-            for port in doubtful:
+            for number, port in enumerate(doubtful, 1):
+                # All ports on an address of another node are doubtful, and may be thousands.
+                if number % _CHECKED_AT_ONCE_MAX == 0:
+                    await asyncio.sleep(0)
                 await self._decide(port, own, found.get((port.protocol, port.number), []))
         await self._report()
 
