@@ -323,7 +323,8 @@ def test_the_router_comes_back_after_a_reboot_of_its_drained_node(site):
 @pytest.mark.slow
 def test_a_port_that_a_program_of_the_host_has_is_reported(site):
     site.swarmlet("swarm", "update", "--router-constraint-add", "node.role == manager")
-    site.until(lambda: not site.on("worker1", "docker", "ps", "-q"), "the router has left worker1")
+    routers = ("docker", "ps", "-q", "--filter", f"name={ROUTER_NAME}")
+    site.until(lambda: not site.on("worker1", *routers), "the router has left worker1")
     listen = "import socket, sys; s = socket.create_server(('', 443)); print(flush=True); sys.stdin.read()"
     words, environment = site.lab.command_on("worker1", [PYTHON, "-c", listen])
 
@@ -332,7 +333,7 @@ def test_a_port_that_a_program_of_the_host_has_is_reported(site):
         site.swarmlet("swarm", "update", "--router-constraint-rm", "node.role==manager")
         site.until(lambda: "does not run" in site.swarmlet("route", "ls", errors=True), "a warning")
         warning = site.swarmlet("route", "ls", errors=True).splitlines()[-1]
-        failure = site.swarmlet("service", "update", "--label-add", "a=b", "shop", status=1)
+        failure = site.swarmlet("service", "update", "--label-add", "a=b", "shop", fails=True)
 
     assert "the router does not run on worker1: port 443/tcp is in use on the host by python" in warning
     assert "worker1: port 443/tcp is in use on the host by python" in failure
