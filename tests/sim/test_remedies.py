@@ -147,6 +147,17 @@ async def test_a_renamed_project_gets_a_copy_of_its_data(user):
     user.assert_keeps_all_rows()
 
 
+@story({"mount": "data"})
+async def test_a_renamed_project_is_offered_the_data_of_production_and_of_staging(user):
+    user.ledger.is_loss_allowed = True
+    await user.up(project="staging")
+    await user.run("stack rm shop staging")
+
+    said = await user.refusal(user.operator.up(project="store"))
+
+    assert sorted(re.findall(r'write "name: (\w+)"', said)) == ["shop", "staging"]
+
+
 @story({"mount": "./data"})
 async def test_a_second_checkout_is_refused_beside_a_stopped_project_and_warned_beside_a_running_one(user):
     await user.run("service scale WAIT DB=0")

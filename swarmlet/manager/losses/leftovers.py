@@ -47,7 +47,7 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
     claims = [claim for claim in view.volume_claims if not claim.spec.released]
     claims.sort(key=lambda claim: claim.updated_at.ToNanoseconds(), reverse=True)
     for spec, name, target in new:
-        found = []
+        found: dict[str, pb.Loss] = {}
         is_new = _is_new(view, name)
         for claim in (each for each in claims if each.spec.name != name):
             project = _former_project(claim, change.request.stack, spec, name, target)
@@ -59,14 +59,16 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
             if not mounting:
                 # A project that is still deployed has dropped that data on purpose, and is not this one.
                 if project == change.request.stack or project not in stacks:
-                    found.append(_refusal(change, spec, name, claim, project))
+                    found.setdefault(project, _refusal(change, spec, name, claim, project))
             elif project != change.request.stack and any(is_same_program(spec, each) for each in mounting):
                 # Beside a running project, this may well be a second one, as for staging.
                 if all(map(is_stopped, mounting)):
-                    found.append(_refusal(change, spec, name, claim, project))
+                    found.setdefault(project, _refusal(change, spec, name, claim, project))
                 elif is_new:
-                    found.append(_warning(change, spec, name, claim.spec, project))
-        yield from sorted(found, key=loses_data, reverse=True)[:1]
+                    found.setdefault(project, _warning(change, spec, name, claim.spec, project))
+        # Only the user knows which of several other projects this one was, so all of them are named.
+        own = found.get(change.request.stack)
+        yield from [own] if own else [*filter(loses_data, found.values())] or [*found.values()][:1]
 
 
 def _is_new(view: Tables, name: str) -> bool:
