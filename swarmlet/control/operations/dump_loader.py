@@ -302,10 +302,15 @@ class DumpLoader:
     def _way_out(self) -> str:
         """Says how to go on with a dump that does not load."""
         load = f'load it with "swarmlet volume restore --file FILE {self.target}"'
+        if self.policy != self.service.spec.backup:
+            load += f" and --database {self.policy.database}" if self.policy.database else " and --command"
         if self.policy.database:
-            other = "For the dump of another command, add --command with the one that reads it"
+            other = "For the dump of another command, give --command with the one that reads it"
         else:
-            other = "For a dump of pg_dumpall, add --database postgres"
+            other = (
+                "The image's init scripts run first, so the dump must drop what they make, as with "
+                "--clean --if-exists. For a dump of pg_dumpall, give --database postgres"
+            )
         return f"To go on, {self.dump.correction}, and {load}. {other}"
 
     def _check_directory(self, directory: str) -> None:

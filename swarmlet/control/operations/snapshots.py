@@ -92,7 +92,7 @@ def choose_snapshot(
             )
         chosen = newest([each for each in found if each.node == origin], at)
     if chosen is None:
-        raise NotFound(f"volume {key.name} has no backup{_hint(view, snapshots, found)}")
+        raise NotFound(f"volume {key.name} has no backup{_hint(view, key, snapshots, found)}")
     return chosen
 
 
@@ -113,9 +113,14 @@ def _too_recent(found: Sequence[pb.BackupSnapshot]) -> str:
     return f" that old; its oldest is of {found[0].time.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _hint(view: Tables, snapshots: Sequence[pb.BackupSnapshot], found: Sequence[pb.BackupSnapshot]) -> str:
+def _hint(
+    view: Tables, key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot], found: Sequence[pb.BackupSnapshot]
+) -> str:
     if found:
         return _too_recent(found)
+    volumes = [each.name for each in written_keys(view.services.by_name(key.name) or pb.Service())]
+    if volumes and key.name not in volumes:
+        return f". That is the name of a service: name its volume, {' or '.join(volumes)}"
     removed = {s.service for s in snapshots if s.kind == DUMP and view.services.by_name(s.service) is None}
     names = ", ".join(sorted(removed))
     return f" (a dump of {names} is found only once that service exists)" if removed else ""

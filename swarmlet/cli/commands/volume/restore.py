@@ -17,6 +17,7 @@ from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.framework.flags import quiet_flag
+from swarmlet.cli.losses import Warnings
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
@@ -90,6 +91,8 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     """
     _check_flags(given)
     client = options.connect()
+    if given["into"]:
+        _confirm_target(client, given["into"], args[0])
     request = pb.RestoreVolumeRequest(
         name=args[0], replica=given["replica"], node=given["node"], origin=given["origin"], at=given["at"]
     )
@@ -126,6 +129,17 @@ def _check_flags(given: Mapping[str, Any]) -> None:
         raise CliError("--file takes no backup, so it cannot be combined with --at, --origin or --replica")
     if (given["database"] or given["command"]) and not (given["into"] or given["file"]):
         raise CliError("--database and --command need --into or --file")
+
+
+def _confirm_target(client: Client, name: str, source: str) -> None:
+    """Asks a user at a terminal before a service gets another's data: the two names are easily swapped."""
+    warnings = Warnings()
+    for service in client.find(pb.Service) if warnings.can_ask else ():
+        mounts = service.spec.task_template.container_spec.mounts
+        if name in (service.spec.name, *(mount.source for mount in mounts)):
+            text = f"the present data of service {service.spec.name} is replaced by a backup of {source}"
+            warnings.give([text], asks=True)
+            return
 
 
 def _restore_responses(client: Client, request: pb.RestoreVolumeRequest) -> Responses:
@@ -258,6 +272,8 @@ def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None
         if copy.is_current:
             click.echo(f"The former data is kept in {copy.name} on {copy.hostname}.")
             click.echo(f"  To return to it: swarmlet volume {_return_command(copy, result)}")
+            if result.snapshot.kind == "dump" and not result.service_ids:
+                click.echo("    If the image has changed, first deploy the former one, without a task.")
         else:
             click.echo(f"An older copy that {copy.hostname} had is kept in {copy.name}.")
         click.echo(f"  To remove it:    swarmlet volume rm --node {copy.hostname} {copy.name}")

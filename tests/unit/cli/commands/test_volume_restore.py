@@ -68,3 +68,30 @@ def test_a_database_that_does_not_answer_is_not_called_restored(capsys):
 
     output = capsys.readouterr().out
     assert "is restored" not in output and f"--from {KEPT}" in output
+
+
+def test_the_way_back_of_a_stopped_database_begins_with_its_former_image(capsys):
+    kept = [pb.Volume(name=KEPT, hostname="b", is_current=True)]
+    result = pb.RestoreVolumeResponse(is_done=True, volumes=["data"], kept=kept, snapshot={"kind": "dump"})
+
+    restore_volume(a_client(result), pb.RestoreVolumeRequest(name="data"))
+
+    assert "first deploy the former one" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("target", ["shop_web", "shop_uploads"])
+def test_a_user_at_a_terminal_is_asked_before_a_service_gets_the_data_of_another(monkeypatch, capsys, target):
+    service = pb.Service(spec={"name": "shop_web"})
+    service.spec.task_template.container_spec.mounts.add(source="shop_uploads")
+    client = Mock(find=Mock(return_value=[service]))
+    monkeypatch.setattr("sys.stdin", Mock())
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: False)
+
+    with pytest.raises(CliError, match="nothing was changed"):
+        restore.restore.main(
+            ["--into", target, "copy"], obj=Mock(connect=lambda: client), standalone_mode=False
+        )
+
+    assert "data of service shop_web is replaced by a backup of copy" in capsys.readouterr().err
+    client.stream.assert_not_called()
