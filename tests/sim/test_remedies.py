@@ -158,6 +158,32 @@ async def test_a_renamed_project_is_offered_the_data_of_production_and_of_stagin
     assert sorted(re.findall(r'write "name: (\w+)"', said)) == ["shop", "staging"]
 
 
+@story({"mount": "data"})
+async def test_an_old_checkout_is_told_of_the_newest_data_after_two_renames(user):
+    await user.follow(way(await user.refusal(user.operator.up(mount="other")), "stop it"))
+    await user.up(mount="other")
+    await user.run("stack rm shop")
+    await user.follow(way(await user.refusal(user.operator.up(project="store")), "copy the data"))
+    await user.up(project="store")
+    await user.run("stack rm store")
+
+    said = await user.refusal(user.operator.up(project="shop", mount="data"))
+    assert re.findall(r"has left in volume (\w+)", said) == ["store_other", "shop_other"]
+    await user.run("volume rm --node w0 shop_other")
+    await user.follow(await user.refusal(user.operator.up(project="shop", mount="data")))
+    await user.up(project="shop", mount="data")
+
+    user.assert_keeps_all_rows()
+
+
+@story({"mount": "data"})
+async def test_a_new_project_with_a_new_volume_is_warned_of_its_services_data(user):
+    await user.run("stack rm shop")
+    user.ledger.is_loss_allowed = True
+
+    assert "with data in volume shop_data" in await user.up(project="store", mount="other")
+
+
 @story({"mount": "./data"})
 async def test_a_second_checkout_is_refused_beside_a_stopped_project_and_warned_beside_a_running_one(user):
     await user.run("service scale WAIT DB=0")

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.manager.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
@@ -25,7 +27,7 @@ from swarmlet.store.volumes import ignores_claims, writers_of
 
 def forgotten_data(change: Change) -> Iterator[pb.Loss]:
     """Yields each volume or path of a project's new services that lacks the data of an unused predecessor."""
-    view = change.view
+    view, stack = change.view, change.request.stack
     new = [
         (spec, name, target)
         for spec in change.specs.values()
@@ -45,30 +47,49 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
         for name in claimable_names(_first_task(spec)) if spec.task_template.container_spec.mounts else ():
             users.setdefault(name, []).append(spec)
     claims = [claim for claim in view.volume_claims if not claim.spec.released]
-    claims.sort(key=lambda claim: claim.updated_at.ToNanoseconds(), reverse=True)
+    claims.sort(key=lambda claim: _last_use(claim).ToNanoseconds(), reverse=True)
     for spec, name, target in new:
-        found: dict[str, pb.Loss] = {}
-        is_new = _is_new(view, name)
+        found: list[tuple[str, pb.Loss]] = []
         for claim in (each for each in claims if each.spec.name != name):
-            project = _former_project(claim, change.request.stack, spec, name, target)
+            project = _former_project(claim, stack, spec, name, target)
             if not project or filled_at(view, claim.spec.name, claim.spec.node_id) is None:
                 continue
-            if not (is_new or _is_early_copy(view, name, claim) or _was_succeeded(view, name, claim)):
-                continue
-            mounting = users.get(claim.spec.name, [])
-            if not mounting:
+            is_plain = project == stack or _has_same_key(claim.spec.name, project, name, stack)
+            if mounting := users.get(claim.spec.name, []):
+                if project == stack or not any(is_same_program(spec, each) for each in mounting):
+                    continue
+            elif project != stack and project in stacks:
                 # A project that is still deployed has dropped that data on purpose, and is not this one.
-                if project == change.request.stack or project not in stacks:
-                    found.setdefault(project, _refusal(change, spec, name, claim, project))
-            elif project != change.request.stack and any(is_same_program(spec, each) for each in mounting):
-                # Beside a running project, this may well be a second one, as for staging.
-                if all(map(is_stopped, mounting)):
-                    found.setdefault(project, _refusal(change, spec, name, claim, project))
-                elif is_new:
-                    found.setdefault(project, _warning(change, spec, name, claim.spec, project))
-        # Only the user knows which of several other projects this one was, so all of them are named.
-        own = found.get(change.request.stack)
-        yield from [own] if own else [*filter(loses_data, found.values())] or [*found.values()][:1]
+                continue
+            # Beside a running project, this may well be a second one, as for staging.
+            is_unused = all(map(is_stopped, mounting))
+            is_lacking = is_plain and (_is_new(view, name) or _is_early_copy(view, name, claim))
+            if is_unused and (is_lacking or (not _is_new(view, name) and _was_succeeded(view, name, claim))):
+                found.append((project, _refusal(change, spec, name, claim, project)))
+            elif _is_new(view, name) and (is_plain or is_unused):
+                found.append((project, _warning(change, spec, name, claim.spec, project)))
+        yield from _relevant(found, stack)
+
+
+def _relevant(found: list[tuple[str, pb.Loss]], stack: str) -> list[pb.Loss]:
+    """Chooses among the losses by project, which begin with the data that was used last."""
+    refusals: dict[str, pb.Loss] = {}
+    for project, loss in found:
+        if loses_data(loss):
+            refusals.setdefault(project, loss)
+    if next(iter(refusals), None) == stack:
+        return [refusals[stack]]
+    # Only the user knows which of several projects this one continues, so all of them are named.
+    return list(refusals.values()) or [loss for _, loss in found[:1]]
+
+
+def _last_use(claim: pb.VolumeClaim) -> Timestamp:
+    return claim.unused_since if claim.HasField("unused_since") else claim.updated_at
+
+
+def _has_same_key(one: str, one_stack: str, other: str, other_stack: str) -> bool:
+    """Whether two projects' files have the same name for these volumes."""
+    return other.startswith(f"{other_stack}_") and one == one_stack + other.removeprefix(other_stack)
 
 
 def _is_new(view: Tables, name: str) -> bool:
@@ -112,15 +133,23 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
     """Returns the project in which the claimed data had the place that `name` has now; else empty."""
     key = spec.name.removeprefix(stack)
     suffix = name.removeprefix(stack) if name.startswith(f"{stack}_") else None
-    for use in (each for each in claim.uses if each.target == target and each.stack):
-        if use.service == spec.name:
-            return stack
-        if suffix and (use.service, claim.spec.name) == (use.stack + key, use.stack + suffix):
-            return use.stack
+    uses = [each for each in claim.uses if each.target == target and each.stack]
+    if any(use.service == spec.name for use in uses):
+        return stack
+    if former := [use.stack for use in uses if use.service == use.stack + key]:
+        return former[-1]
     # Releases before feature level 6 have recorded no uses.
     if not claim.uses and suffix and claim.spec.name.endswith(suffix) and not is_path(claim.spec.name):
         return claim.spec.name.removesuffix(suffix)
     return ""
+
+
+def _how_to_keep(change: Change, name: str, old_name: str, project: str) -> str:
+    stack = change.request.stack
+    steps = [f'write "name: {project}" at the top of the file'] if project != stack else []
+    if not _has_same_key(old_name, project, name, stack):
+        steps.append("mount it as before")
+    return ", and ".join(steps)
 
 
 def _warning(
@@ -131,18 +160,18 @@ def _warning(
         service=spec.name,
         text=f"service {spec.name} starts on the new {describe_claimed(name)}, while project {project} has "
         f"the same service with data in {describe_claimed(old.name)}",
-        remedy=f'if {change.request.stack} is that project, write "name: {project}" at the top of the file',
+        remedy=f"if {change.request.stack} is that project, {_how_to_keep(change, name, old.name, project)}",
     )
 
 
 def _refusal(change: Change, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str) -> pb.Loss:
     view, old = change.view, claim.spec
     node = view.nodes.get(old.node_id) or pb.Node()
-    is_renamed = project != change.request.stack
-    keep = f'write "name: {project}" at the top of the file' if is_renamed else "mount it as before"
     copy = how_to_copy(view, old.name, old.node_id, name, old.node_id)
     left = f"that project {project} has left in {describe_claimed(old.name)} on {old.hostname}"
-    remedy = f"to go on with that data, {keep}; or {copy}"
+    if claim.HasField("unused_since"):
+        left += f" (last used {claim.unused_since.ToDatetime():%Y-%m-%d %H:%M} UTC)"
+    remedy = f"to go on with that data, {_how_to_keep(change, name, old.name, project)}; or {copy}"
     if _is_new(view, name):
         constraints = spec.task_template.placement.constraints
         is_fit = node.status.state == pb.NODE_STATE_READY and node_matches(constraints, node)
