@@ -9,8 +9,8 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.filters import Wanted, has_labels, has_prefix
+from swarmlet.rules.routes.certificates import served_content
 from swarmlet.rules.volumes import volume_names
-from swarmlet.store.certificates import served_content
 from swarmlet.store.tables import StoredObject, kind_of
 from swarmlet.store.watch import Change
 

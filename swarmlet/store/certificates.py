@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.rules.routes.certificates import served_content
 from swarmlet.rules.routes.spec import wildcard_of
 from swarmlet.store.tables import Tables
 
@@ -32,11 +33,6 @@ def coverage_of(certificate: pb.Certificate) -> object:
     is_wildcard = certificate.spec.name.startswith("*.")
     problems = is_wildcard and (bool(certificate.unreachable), certificate.HasField("failure"))
     return certificate.spec, served_content(certificate.issued), problems
-
-
-def served_content(issued: pb.IssuedCertificate) -> tuple[str, str]:
-    """What tells certificates apart. The fingerprint covers the leaf and so its key, but not the chain."""
-    return issued.fingerprint, issued.chain_pem
 
 
 def challenge_thumbprint(view: Tables) -> str:

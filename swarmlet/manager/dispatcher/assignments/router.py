@@ -13,9 +13,10 @@ from hashlib import sha256
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
+from swarmlet.rules.routes.certificates import served_content
 from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.routes.router import is_router
-from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of, served_content
+from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change

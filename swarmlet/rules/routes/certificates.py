@@ -1,0 +1,10 @@
+"""When two certificates of a route are the same. Pure."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+
+def served_content(issued: pb.IssuedCertificate) -> tuple[str, str]:
+    """What tells certificates apart. The fingerprint covers the leaf and so its key, but not the chain."""
+    return issued.fingerprint, issued.chain_pem
