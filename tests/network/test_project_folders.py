@@ -117,6 +117,12 @@ class Project:
     def down(self):
         self.lab.swarmlet("compose", "--project-directory", str(self.folder), "down")
 
+    def give_up(self):
+        """Releases the data too. Else the next project of this shape is taken for this one, renamed."""
+        self.down()
+        for name in self.claims():
+            self.lab.swarmlet("volume", "release", name)
+
 
 @pytest.fixture(scope="class")
 def lab(tmp_path_factory):
@@ -133,7 +139,7 @@ def project(lab, tmp_path):
 
         def make(name, files):
             made = Project(lab, tmp_path / name, files)
-            stack.callback(made.down)
+            stack.callback(made.give_up)
             return made
 
         yield make
