@@ -49,6 +49,7 @@ nav:
           - how-to/networks.md
           - how-to/tunnel.md
       - Keep data:
+          - how-to/data.md
           - how-to/volumes.md
           - how-to/backups.md
           - how-to/restore.md
