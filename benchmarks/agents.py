@@ -25,7 +25,7 @@ from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, RootCA
-from swarmlet.node.eventloop import run
+from swarmlet.node.process.eventloop import run
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer
 from swarmlet.transport.grpc_credentials import channel

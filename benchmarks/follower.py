@@ -12,7 +12,7 @@ import structlog
 from benchmarks.agents import Credentials
 from benchmarks.leader import Member
 from swarmlet.ca.root import RootCA
-from swarmlet.node.eventloop import run
+from swarmlet.node.process.eventloop import run
 
 
 async def _main(name: str, directory: Path, credentials: Credentials) -> None:

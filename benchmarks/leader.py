@@ -26,7 +26,7 @@ from swarmlet.control.bootstrap import new_node, write_initial_cluster
 from swarmlet.control.control import Control
 from swarmlet.manager.dispatcher.session_balancer import moves
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.manager import Manager
+from swarmlet.node.manager.manager import Manager
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
 from swarmlet.raft.directory import RaftFiles

@@ -26,7 +26,7 @@ from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, RootCA
-from swarmlet.node.eventloop import run
+from swarmlet.node.process.eventloop import run
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer
 from swarmlet.transport.framing import Frames, framed

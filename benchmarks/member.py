@@ -23,7 +23,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.node.eventloop import run
+from swarmlet.node.process.eventloop import run
 from swarmlet.node.state.keys import ManagerKeys
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode, bootstrap

@@ -37,7 +37,7 @@ from benchmarks.peers.swarm import PeerMissing
 from benchmarks.state50 import histogram, shown
 from swarmlet.api import pb
 from swarmlet.control.control import Control
-from swarmlet.node import eventloop
+from swarmlet.node.process import eventloop
 
 ASSIGNED_SECONDS_MAX = 30.0
 PLANNED_SECONDS_MAX = 0.020

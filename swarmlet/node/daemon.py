@@ -29,18 +29,20 @@ from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
-from swarmlet.node import advertise, eventloop, manager_loader
-from swarmlet.node.address_watch import save_if_moved, watch_address
+from swarmlet.node import manager_loader
+from swarmlet.node.clients.engine_api import serve_docker_clients
+from swarmlet.node.clients.lazydashboard import LazyDashboard
+from swarmlet.node.clients.localswarm import serve_socket
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import containers_left_warning
-from swarmlet.node.engine_api import serve_docker_clients
-from swarmlet.node.exit_reason import forget_failure, note_failure, reason_of
-from swarmlet.node.lazydashboard import LazyDashboard
-from swarmlet.node.localswarm import serve_socket
+from swarmlet.node.host import advertise
+from swarmlet.node.host.address_watch import save_if_moved, watch_address
+from swarmlet.node.host.networks import clear_host, require_balancer
+from swarmlet.node.host.runtimes import decide, describe_choice, engine_in_use, existing_choice, make_runtime
 from swarmlet.node.logs import configure_logging
 from swarmlet.node.metrics.server import serving_metrics
-from swarmlet.node.networks import clear_host, require_balancer
-from swarmlet.node.runtimes import decide, describe_choice, engine_in_use, existing_choice, make_runtime
+from swarmlet.node.process import eventloop
+from swarmlet.node.process.exit_reason import forget_failure, note_failure, reason_of
 from swarmlet.node.sockets.listeners import Listeners, refuse_waiting
 from swarmlet.node.sockets.systemd import READY, STOPPING, PassedSocket, notify, take_address, take_sockets
 from swarmlet.node.state.directory import Membership, RuntimeChoice, StateDir
@@ -56,7 +58,7 @@ from swarmlet.transport.ttrpc.server import Server
 from swarmlet.util.task_set import TaskSet, run_to_completion
 
 if TYPE_CHECKING:
-    from swarmlet.node.manager import Manager
+    from swarmlet.node.manager.manager import Manager
 
 ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "swarmlet swarm leave" '
@@ -241,7 +243,7 @@ class Daemon:
             return await self._changing.run_shielded(self._force_new_cluster(request))
         async with self._outside_a_swarm():
             await manager_loader.load()
-            from swarmlet.node import swarm_init
+            from swarmlet.node.manager import swarm_init
 
             listen = advertise.requested_listen_address(request.listen_addr, self._config)
             address = self._advertise(request.advertise_addr, listen)
@@ -366,8 +368,8 @@ class Daemon:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._membership_lock():
             swarm, manager = self._managing()
-            from swarmlet.node import quorum_warnings, swarm_init
             from swarmlet.node.backup import recovery
+            from swarmlet.node.manager import quorum_warnings, swarm_init
 
             before = swarm.membership
             advertise_addr, listen = request.advertise_addr, advertise.listen_address(before, self._config)
@@ -435,8 +437,8 @@ class Daemon:
         """Creates a swarm from a backup, with this node as its only manager."""
         async with self._outside_a_swarm():
             await manager_loader.load()
-            from swarmlet.node import swarm_init
             from swarmlet.node.backup import recovery
+            from swarmlet.node.manager import swarm_init
 
             first, state = await recovery.received(requests)
             advertise.check_data_path(first.data_path_addr)

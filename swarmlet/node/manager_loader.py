@@ -15,11 +15,11 @@ import swarmlet
 from swarmlet.api.errors import FailedPrecondition
 
 _MODULES = (
-    "swarmlet.node.manager",
+    "swarmlet.node.manager.manager",
     "swarmlet.node.backup.recovery",
-    "swarmlet.node.swarm_init",
+    "swarmlet.node.manager.swarm_init",
     "swarmlet.node.backup.repair",
-    "swarmlet.node.quorum_warnings",
+    "swarmlet.node.manager.quorum_warnings",
     "swarmlet.node.metrics.managers",
 )
 """They import all the rest."""

@@ -23,7 +23,7 @@ from swarmlet.api.taskstate import is_to_run
 from swarmlet.node.swarm import SwarmNode
 
 if TYPE_CHECKING:
-    from swarmlet.node.manager import Manager
+    from swarmlet.node.manager.manager import Manager
     from swarmlet.store.tables import Tables
 
 SHUTDOWN_SIGNAL = signal.SIGUSR1
@@ -148,7 +148,7 @@ async def _step_down(manager: Manager) -> None:
 
     Of two managers, the other could not lead alone.
     """
-    from swarmlet.node.membership import hand_over
+    from swarmlet.node.manager.membership import hand_over
 
     raft = manager.raft
     if raft.is_leader and len(raft.members) > 2:

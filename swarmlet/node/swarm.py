@@ -36,15 +36,15 @@ from swarmlet.ca.identity import Identity
 from swarmlet.ca.keyring import SealBroken
 from swarmlet.control.quorum_errors import CERTAIN_SECONDS, lost_seconds
 from swarmlet.node import manager_loader
-from swarmlet.node.advertise import address_from_here, listen_address
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
-from swarmlet.node.copies import CopyMark, OriginalAnswers, answers_at
-from swarmlet.node.memory import trim_periodically
-from swarmlet.node.networks import network_of, table_file
+from swarmlet.node.host.advertise import address_from_here, listen_address
+from swarmlet.node.host.networks import network_of, table_file
+from swarmlet.node.host.runtimes import start_cleanup
+from swarmlet.node.process.memory import trim_periodically
 from swarmlet.node.role import RETRY_SECONDS, RoleFollower
-from swarmlet.node.runtimes import start_cleanup
 from swarmlet.node.security.cert_renewal import CertificateRenewer
+from swarmlet.node.security.copies import CopyMark, OriginalAnswers, answers_at
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.state.keystore import KeyStore
 from swarmlet.runtime.base import Runtime, Usage
@@ -55,7 +55,7 @@ from swarmlet.util.plurals import counted
 from swarmlet.util.task_set import cancel, run_to_completion
 
 if TYPE_CHECKING:
-    from swarmlet.node.manager import Manager
+    from swarmlet.node.manager.manager import Manager
 
 DEMOTION_SECONDS = 20.0
 ENGINE_SECONDS = 10.0
@@ -297,7 +297,7 @@ class SwarmNode:
         await cancel(*joining)
         if self.manager is None or len(self.manager.raft.members) < 2:
             return ""
-        from swarmlet.node.membership import leave_group, left_behind_warning
+        from swarmlet.node.manager.membership import leave_group, left_behind_warning
 
         try:
             others = [a for a in self.membership.managers if a != self.manager.address]
@@ -337,7 +337,7 @@ class SwarmNode:
             managing = [task for task in self._tasks if task.get_name() == "manager"]
             await asyncio.wait(managing, timeout=DEMOTION_SECONDS)
         if self.manager is not None:
-            from swarmlet.node.quorum_warnings import manager_leave_warning
+            from swarmlet.node.manager.quorum_warnings import manager_leave_warning
 
             raise FailedPrecondition(manager_leave_warning(self.manager.raft))
 
@@ -398,7 +398,7 @@ class SwarmNode:
     async def _start_manager(self) -> None:
         await manager_loader.load()
         from swarmlet.node.backup.repair import with_remedy
-        from swarmlet.node.manager import Manager
+        from swarmlet.node.manager.manager import Manager
         from swarmlet.raft.directory import LogDiverged
         from swarmlet.raft.snapshot import SnapshotCorrupt
         from swarmlet.raft.wal import JournalCorrupt
@@ -475,7 +475,7 @@ class SwarmNode:
 
         After UnknownOutcome the node must stay in the swarm, where it keeps trying.
         """
-        from swarmlet.node.membership import RefusedByLeader
+        from swarmlet.node.manager.membership import RefusedByLeader
 
         manager = self.manager
         assert manager is not None
@@ -492,7 +492,7 @@ class SwarmNode:
             ) from error
 
     async def _join_group(self, manager: Manager) -> None:
-        from swarmlet.node.membership import RefusedByLeader
+        from swarmlet.node.manager.membership import RefusedByLeader
 
         # The manager's own log does not tell when it has joined: until it is complete, it may show old
         # members.
@@ -513,7 +513,7 @@ class SwarmNode:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _try_join(self, manager: Manager) -> None:
-        from swarmlet.node.membership import join_group
+        from swarmlet.node.manager.membership import join_group
 
         member = pb.RaftMember(node_id=self.identity.node_id, address=manager.address)
         if manager.raft.is_leader:

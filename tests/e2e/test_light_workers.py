@@ -16,7 +16,7 @@ from swarmlet.lab import cluster, layout
 from tests.e2e.conftest import Commands, Daemons
 
 NOT_ON_WORKERS = re.compile(
-    r"(swarmlet\.(manager|raft|store|control|dashboard|monitoring|compose|stacks?)"
+    r"(swarmlet\.(manager|node\.manager|raft|store|control|dashboard|monitoring|compose|stacks?)"
     r"|pysyncobj|cronsim|yaml|lexicon|dns)(\.|$)"
 )
 SHARED = {

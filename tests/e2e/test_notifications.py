@@ -14,7 +14,7 @@ import docker
 import pytest
 
 from swarmlet.lab import layout
-from swarmlet.node.leader_contact import OUTAGE_MIN
+from swarmlet.node.manager.leader_contact import OUTAGE_MIN
 from tests.e2e.conftest import Commands
 
 pytestmark = pytest.mark.timeout(240)

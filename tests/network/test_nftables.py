@@ -17,7 +17,7 @@ from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.nft_elements import Element, exchange
 from swarmlet.network.netfilter.ruletable import RuleTable
 from swarmlet.network.virtual_services import Balancer, BalancerFailed, VirtualService
-from swarmlet.node.openfiles import allow_open_files
+from swarmlet.node.process.openfiles import allow_open_files
 from tests.network.balancing import IN_IPV6, OTHER_VIP, PORT, VIP, BalancerConformance, Bench
 from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, again, can_make_namespaces, segment
 

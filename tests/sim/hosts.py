@@ -33,8 +33,8 @@ from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.losses import find_losses
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
-from swarmlet.node.manager import Manager
-from swarmlet.node.membership import MembershipReconciler
+from swarmlet.node.manager.manager import Manager
+from swarmlet.node.manager.membership import MembershipReconciler
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode, RaftStopped
 from swarmlet.raft.state import RaftSettings
@@ -180,7 +180,7 @@ class WatchedStore(Store):
 
 
 class SimManager(Manager):
-    """`node.manager.Manager` with its ends in memory: what it does while leading is inherited."""
+    """`node.manager.manager.Manager` with its ends in memory: what it does while leading is inherited."""
 
     def __init__(self, ground: Ground, host: Host, process: Process) -> None:
         self._ground = ground

@@ -47,8 +47,8 @@ _DUMPS_MAX = 5
 _ATTRIBUTE = struct.Struct("HH")
 
 # Every message, attribute and request of pyroute2 refers to itself, and an address to its message. The daemon
-# rarely looks for cycles among objects that have survived a collection (`node.eventloop`), so they would pile
-# up. With these, all are freed as soon as they are no longer used.
+# rarely looks for cycles among objects that have survived a collection (`node.process.eventloop`), so they
+# would pile up. With these, all are freed as soon as they are no longer used.
 nlmsg_base.chain = property(lambda self: [self], lambda *_: None)
 RequestProcessor.combined = property(lambda self: ChainMap(self, self.context), lambda *_: None)
 nlmsg.target.own_parent = False

@@ -26,7 +26,7 @@ from swarmlet.node.metrics.catalogue import Samples
 from swarmlet.runtime.base import Usage
 
 if TYPE_CHECKING:
-    from swarmlet.node.networks import NodeNetwork
+    from swarmlet.node.host.networks import NodeNetwork
     from swarmlet.node.swarm import SwarmNode
 
 MEASURING_TIMEOUT_SECONDS = 5.0

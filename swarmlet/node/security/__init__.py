@@ -1,1 +1,1 @@
-"""A running node's credentials: certificate renewal, autolock, and checks of its peers' roles."""
+"""A running node's identity: certificate renewal, autolock, its peers' roles, and copies of its server."""

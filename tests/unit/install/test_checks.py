@@ -13,7 +13,7 @@ from swarmlet.install import checks
 from swarmlet.install.host import DaemonFlags
 from swarmlet.install.services import Systemd
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.runtimes import decide, describe_choice
+from swarmlet.node.host.runtimes import decide, describe_choice
 from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.mockengine import mock_engine
 

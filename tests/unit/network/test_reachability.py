@@ -11,7 +11,7 @@ from swarmlet.network.ingress.routing_mesh import ingress_ports
 from swarmlet.network.proxy.backends import routes_of
 from swarmlet.network.reachability import PROBES_MAX, Reachability
 from swarmlet.network.table import EndpointTable
-from swarmlet.node.networks import NodeNetwork
+from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.util.task_set import cancel
 from tests.sim.clock import run_virtually
 from tests.unit.network.endpoints import make_endpoint, make_service, make_table, read

@@ -18,8 +18,8 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.ca.identity import Identity
 from swarmlet.node import daemon
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.networks import NodeNetwork
-from swarmlet.node.quorum_warnings import manager_leave_warning
+from swarmlet.node.host.networks import NodeNetwork
+from swarmlet.node.manager.quorum_warnings import manager_leave_warning
 from swarmlet.node.state.directory import Membership, RuntimeChoice
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.raft.node import RaftNode
@@ -252,7 +252,7 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
         ),
     )
     monkeypatch.setattr("swarmlet.node.backup.recovery.make_group_of_one", write)
-    monkeypatch.setattr("swarmlet.node.quorum_warnings.lone_manager_warnings", lambda _: [])
+    monkeypatch.setattr("swarmlet.node.manager.quorum_warnings.lone_manager_warnings", lambda _: [])
     monkeypatch.setattr(node, "_enter", enter)
     making = asyncio.create_task(node.init(pb.SwarmInitRequest(force_new_cluster=True)))
     await begun[given_up_while].wait()

@@ -15,7 +15,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.node import swarm
-from swarmlet.node.manager import Manager
+from swarmlet.node.manager.manager import Manager
 from swarmlet.node.role import RoleFollower
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
@@ -54,7 +54,7 @@ async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch
         async def stop(self) -> None:
             done.append("stopped")
 
-    monkeypatch.setattr("swarmlet.node.manager.Manager", TakenPorts)
+    monkeypatch.setattr("swarmlet.node.manager.manager.Manager", TakenPorts)
     parts = ("_config", "_state", "keystore", "identity", "_now", "_rng")
     node = SimpleNamespace(
         manager=None, membership=SimpleNamespace(advertise_addr=""), **dict.fromkeys(parts)
@@ -78,7 +78,7 @@ async def test_a_manager_that_leaves_does_not_join_again_while_its_tasks_end(
     async def begin() -> None:
         begun.append("manager")
 
-    monkeypatch.setattr("swarmlet.node.membership.leave_group", done)
+    monkeypatch.setattr("swarmlet.node.manager.membership.leave_group", done)
     role = RoleFollower(
         certified=lambda: pb.NODE_ROLE_MANAGER,
         has_manager=lambda: node.manager is not None,

@@ -15,10 +15,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, PermissionDenied, Unavailable
 from swarmlet.ca.identity import Identity
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
-from swarmlet.node import manager as manager_module
-from swarmlet.node import membership
-from swarmlet.node.manager import Manager
-from swarmlet.node.membership import MembershipServicer
+from swarmlet.node.manager import manager as manager_module
+from swarmlet.node.manager import membership
+from swarmlet.node.manager.manager import Manager
+from swarmlet.node.manager.membership import MembershipServicer
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
 from swarmlet.raft.node import RaftNode
 from swarmlet.raft.transport import PeerStreams

@@ -64,11 +64,11 @@ from swarmlet.manager.volume_mover import run_moves
 from swarmlet.monitoring.notify.notifier import Outage, run_notifier
 from swarmlet.node.backup.state import sealed_state
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.copies import check_original
-from swarmlet.node.leader_contact import record_outages
-from swarmlet.node.leaderless_log import log_leaderless
-from swarmlet.node.membership import MembershipReconciler, MembershipServicer
+from swarmlet.node.manager.leader_contact import record_outages
+from swarmlet.node.manager.leaderless_log import log_leaderless
+from swarmlet.node.manager.membership import MembershipReconciler, MembershipServicer
 from swarmlet.node.security.autolock import KeyReconciler
+from swarmlet.node.security.copies import check_original
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore

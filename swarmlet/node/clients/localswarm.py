@@ -20,7 +20,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control.grpc import ControlSource, add_control_to_server, reporting_errors
-from swarmlet.node.exit_reason import reason_of
+from swarmlet.node.process.exit_reason import reason_of
 from swarmlet.node.sockets.config_networks import ConfigNetworks
 from swarmlet.node.sockets.local import open_socket
 from swarmlet.store.authors import USER

@@ -15,7 +15,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.lab.client import NodeClient, result_or_raise
-from swarmlet.node.localswarm import serve_socket
+from swarmlet.node.clients.localswarm import serve_socket
 
 _NOBODY: Any = Mock()
 

@@ -14,13 +14,13 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.traffic import AtAddress, Traffic
 from swarmlet.network.virtual_services import BalancerFailed
+from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics import values
 from swarmlet.node.metrics.catalogue import Metric, Samples, all_metrics
 from swarmlet.node.metrics.exposition import exposition
 from swarmlet.node.metrics.managers import collect_cluster
 from swarmlet.node.metrics.values import collect_network, collect_tasks, collect_traffic
-from swarmlet.node.networks import NodeNetwork
 from swarmlet.runtime.base import Usage
 from swarmlet.store.store import Store
 from swarmlet.util.histogram import Histogram

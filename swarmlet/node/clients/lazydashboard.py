@@ -9,7 +9,7 @@ from swarmlet.node.config import DaemonConfig
 
 if TYPE_CHECKING:
     from swarmlet.dashboard.server import Dashboard
-    from swarmlet.node.dashboard_setup import Owner
+    from swarmlet.node.clients.dashboard_setup import Owner
 
 
 class LazyDashboard:
@@ -35,6 +35,6 @@ class LazyDashboard:
             await self._dashboard.stop()
 
     def _make(self) -> Dashboard:
-        from swarmlet.node.dashboard_setup import make_dashboard
+        from swarmlet.node.clients.dashboard_setup import make_dashboard
 
         return make_dashboard(self._config, self._owner)

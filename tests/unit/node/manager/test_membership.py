@@ -12,8 +12,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError
 from swarmlet.api.v1 import raft_pb2_grpc
-from swarmlet.node import membership
-from swarmlet.node.membership import MembershipServicer, RefusedByLeader, join_group
+from swarmlet.node.manager import membership
+from swarmlet.node.manager.membership import MembershipServicer, RefusedByLeader, join_group
 from swarmlet.raft.node import RaftNode
 from swarmlet.transport.authorization import Peer
 

@@ -15,7 +15,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.ca.root import RootCA
-from swarmlet.node import dashboard_setup
+from swarmlet.node.clients import dashboard_setup
 from swarmlet.node.config import DaemonConfig
 from tests.builders import a_cluster, make_store
 

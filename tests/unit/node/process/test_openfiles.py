@@ -6,7 +6,7 @@ import resource
 
 import pytest
 
-from swarmlet.node.openfiles import OPEN_FILES, allow_open_files
+from swarmlet.node.process.openfiles import OPEN_FILES, allow_open_files
 
 INFINITE = resource.RLIM_INFINITY
 

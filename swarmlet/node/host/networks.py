@@ -32,7 +32,7 @@ from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.dns_fallback import DnsFallback
-from swarmlet.node.openfiles import allow_open_files
+from swarmlet.node.process.openfiles import allow_open_files
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
 from swarmlet.transport.addresses import split_address

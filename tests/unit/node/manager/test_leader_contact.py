@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.node import leader_contact
+from swarmlet.node.manager import leader_contact
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_cluster, make_store
 

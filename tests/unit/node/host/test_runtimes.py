@@ -10,9 +10,9 @@ import pytest
 from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.node import runtimes
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.runtimes import decide, describe_choice, existing_choice
+from swarmlet.node.host import runtimes
+from swarmlet.node.host.runtimes import decide, describe_choice, existing_choice
 from swarmlet.node.state.directory import RuntimeChoice, StateDir
 from swarmlet.runtime import engine_address
 from tests.mockengine import mock_engine

@@ -9,8 +9,8 @@ import weakref
 
 import pytest
 
-from swarmlet.node import eventloop
-from swarmlet.node.eventloop import short_collections
+from swarmlet.node.process import eventloop
+from swarmlet.node.process.eventloop import short_collections
 
 
 class Knot:

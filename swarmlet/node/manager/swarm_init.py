@@ -21,8 +21,8 @@ from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import RootCA, node_lifetime
 from swarmlet.control.bootstrap import address_plan, initial_spec, write_initial_cluster
 from swarmlet.control.interface import ControlInterface
-from swarmlet.node.advertise import requested_listen_address
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.host.advertise import requested_listen_address
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
 from swarmlet.node.swarm import SwarmNode

@@ -9,8 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.node.advertise import advertise_address, check_data_path, with_current_address, with_data_path
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.host.advertise import (
+    advertise_address,
+    check_data_path,
+    with_current_address,
+    with_data_path,
+)
 from swarmlet.node.state.directory import Membership
 
 BEFORE = Membership("node", "cluster", "10.0.0.1:2377", ("10.0.0.1:2377", "10.0.0.2:2377"))
@@ -28,7 +33,7 @@ def test_an_address_without_a_port_gets_that_of_the_listener() -> None:
 
 def test_an_interface_may_have_a_port_and_a_colon_in_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = [("eth0", "10.0.0.3"), ("eth0", "10.0.0.4"), ("eth0:1", "10.0.0.5")]
-    monkeypatch.setattr("swarmlet.node.advertise._ipv4_addresses", lambda: iter(addresses))
+    monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
 
     assert advertise_address("eth0:2500", "0.0.0.0:2400") == "10.0.0.3:2500"
     assert advertise_address("eth0:1", "0.0.0.0:2400") == "10.0.0.5:2400"
@@ -62,7 +67,7 @@ def test_an_address_that_a_command_chose_stays_until_the_daemon_gets_another() -
 
 def test_what_the_flags_leave_open_stays_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = [("eth0", "10.0.0.3"), ("eth1", "10.0.1.3")]
-    monkeypatch.setattr("swarmlet.node.advertise._ipv4_addresses", lambda: iter(addresses))
+    monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
     monkeypatch.setattr("psutil.net_if_stats", lambda: {n: SimpleNamespace(isup=True) for n, _ in addresses})
 
     assert with_current_address(BEFORE, config()) == BEFORE
@@ -79,7 +84,7 @@ def test_only_addresses_that_others_may_reach_are_candidates(monkeypatch: pytest
         ("docker0", "172.17.0.1"),
     ]
     states = {name: SimpleNamespace(isup=name != "eth2") for name, _ in addresses}
-    monkeypatch.setattr("swarmlet.node.advertise._ipv4_addresses", lambda: iter(addresses))
+    monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
     monkeypatch.setattr("psutil.net_if_stats", lambda: states)
 
     assert advertise_address("", "0.0.0.0:2377") == "10.0.0.3:2377"

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import cast
 
 from swarmlet.api import pb
-from swarmlet.node.membership import MembershipReconciler
+from swarmlet.node.manager.membership import MembershipReconciler
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store, Transaction
 from tests.builders import make_store

@@ -14,7 +14,7 @@ from time import monotonic
 
 import uvloop
 
-from swarmlet.node.memory import tune_allocator
+from swarmlet.node.process.memory import tune_allocator
 
 _SWITCH_SECONDS = 0.001
 _THRESHOLDS = (5000, 1, 3)

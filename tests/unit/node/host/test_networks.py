@@ -13,8 +13,8 @@ import pytest
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.dns_fallback import DnsFallback
-from swarmlet.node.networks import NodeNetwork, require_balancer
-from swarmlet.node.openfiles import OPEN_FILES
+from swarmlet.node.host.networks import NodeNetwork, require_balancer
+from swarmlet.node.process.openfiles import OPEN_FILES
 from tests.freeport import free_port
 from tests.simulated import SimulatedRuntime
 from tests.unit.network.servers import HOST, Server, a_table, eventually, get

@@ -15,8 +15,8 @@ import structlog
 
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.network.proxy.port_probes import is_here
-from swarmlet.node.advertise import listen_address, with_current_address
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.host.advertise import listen_address, with_current_address
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
