@@ -18,11 +18,12 @@ PASSPHRASE = "SWARMLET_BACKUP_PASSPHRASE"
 SIZE_BYTES_MAX = 64 << 10
 DIRECTORY = "/run/backup"
 """A tmpfs in the container, for credentials that have to be files."""
-# restic passes no standard input on to the command of --stdin-from-command, but descriptor 3.
+# restic passes no standard input on to the command of --stdin-from-command, but descriptor 3. It may exit
+# before it has passed on that command's error output, so the command writes to descriptor 4.
 ENTRYPOINT = (
     "/bin/sh",
     "-ec",
-    'IFS= read -r line; eval "$(printf %b "$line")"; exec restic "$@" 3<&0',
+    'IFS= read -r line; eval "$(printf %b "$line")"; exec restic "$@" 3<&0 4>&2',
     "restic",
 )
 

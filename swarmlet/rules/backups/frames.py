@@ -10,8 +10,8 @@ FRAME_BYTES = 1 << 20
 END = b"0\n"
 
 _READER = (
-    'exec <&3; while read -r line; do case $line in 0) exit 0;; *[!0-9]*) echo "$line" >&2; exit 1;; esac; '
-    'dd bs="$line" count=1 iflag=fullblock 2>/dev/null; done; echo the data is incomplete >&2; exit 1'
+    'exec <&3; while read -r line; do case $line in 0) exit 0;; *[!0-9]*) echo "$line" >&4; exit 1;; esac; '
+    'dd bs="$line" count=1 iflag=fullblock 2>/dev/null; done; echo the data is incomplete >&4; exit 1'
 )
 
 

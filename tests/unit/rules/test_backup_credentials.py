@@ -52,7 +52,7 @@ def test_restic_gets_the_password_unchanged_and_never_the_passphrase(tmp_path, m
     monkeypatch.setattr(credentials, "DIRECTORY", str(tmp_path))
     password = r"a'b \n \c $(echo) %s `x` \\"
     found = parse_credentials((PASSWORDS.replace("hidden1", password) + KEY).encode(), S3)
-    (tmp_path / "restic").write_text('#!/bin/sh\nprintf "%s|" "$RESTIC_PASSWORD" "$@"; cat <&3')
+    (tmp_path / "restic").write_text('#!/bin/sh\nprintf "%s|" "$RESTIC_PASSWORD" "$@"; cat <&3; : >&4')
     (tmp_path / "restic").chmod(0o755)
     line = setup_line(S3, found)
 
@@ -68,7 +68,9 @@ def test_restic_gets_the_password_unchanged_and_never_the_passphrase(tmp_path, m
 def read_frames(data):
     arguments = frames.backup_arguments("/file")
     reader = arguments[arguments.index("--") + 1 :]
-    return subprocess.run(["sh", "-c", '"$@" 3<&0', "sh", *reader], input=data, capture_output=True)
+    # restic may exit before it has passed on what its command wrote to the standard error.
+    as_restic = '"$@" 3<&0 4>&2 2>/dev/null'
+    return subprocess.run(["sh", "-c", as_restic, "sh", *reader], input=data, capture_output=True)
 
 
 def test_frames_are_complete_only_with_their_end():
