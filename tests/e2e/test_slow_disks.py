@@ -80,3 +80,15 @@ def test_a_manager_of_the_last_release_takes_part(daemons: Daemons, tmp_path: Pa
     assert len(old.rows("config", "ls")) == 3
     daemons.kill("manager3")
     assert "refused a message" not in daemons.log("manager3")
+
+
+def test_a_swarm_is_created_and_joined_on_slow_disks(daemons: Daemons) -> None:
+    first, *others = (daemons.ready(name) for name in daemons.nodes)
+
+    with slow_syncs(daemons, 0.3):
+        first.swarmlet("swarm", "init")
+        join = first.swarmlet("swarm", "join-token", "manager").split("swarmlet ")[1].split()
+        for other in others:
+            other.swarmlet(*join)
+
+        first.until(lambda: first.swarmlet("node", "ls").count("Ready") == 3, "three managers")

@@ -436,6 +436,9 @@ class Dispatcher:
             # A leader that was replaced without noticing has an old state. By that, it might call the node
             # unknown, or have it remove tasks that it was given since.
             await self._barrier()
+            if not self.store.view.nodes:
+                # The first manager's agent can call while the write that creates its swarm is being synced.
+                raise Unavailable("the swarm is still being created")
             if first.HasField("copy"):
                 raise unknown_node(node_id)
             async with self._opening:

@@ -54,10 +54,17 @@ async def test_an_agent_without_address_has_the_one_the_manager_sees() -> None:
 
 
 async def test_a_node_that_is_not_of_the_swarm_is_refused() -> None:
-    async with leading(make_store()) as dispatcher:
+    async with leading(make_store(a_node())) as dispatcher:
         agent = await FakeAgent(dispatcher, "stranger").connect()
 
     assert isinstance(agent.error, NotFound)
+
+
+async def test_the_first_node_is_not_called_removed_before_its_swarm_is_stored() -> None:
+    async with leading(make_store()) as dispatcher:
+        agent = await FakeAgent(dispatcher, "first").connect()
+
+    assert isinstance(agent.error, Unavailable)
 
 
 async def test_a_message_that_only_a_later_version_knows_ends_no_session() -> None:

@@ -106,7 +106,7 @@ async def test_an_agent_finds_the_leader_through_a_follower(tmp_path: Path) -> N
 
 
 async def test_an_unknown_node_is_told_so(tmp_path: Path) -> None:
-    store = make_store()
+    store = make_store(pb.Node(id="another"))
 
     async with AsyncExitStack() as stack:
         dispatcher = await stack.enter_async_context(leading(store, managers=()))

@@ -375,7 +375,7 @@ async def test_a_link_that_fails_in_an_unknown_way_is_tried_again(monkeypatch: p
 
 
 async def test_a_relayed_agent_is_told_that_its_node_was_removed() -> None:
-    store = make_store()
+    store = make_store(pb.Node(id="another"))
     async with (
         leading(store, managers=()) as dispatcher,
         serving(dispatcher) as leader,

@@ -91,7 +91,8 @@ async def test_an_agent_learns_where_the_leader_is() -> None:
     ],
 )
 async def test_an_agent_is_told_why_it_gets_no_session(said: pb.AgentMessage, error: type[Exception]) -> None:
-    async with leading(make_store(), managers=()) as dispatcher, serving(dispatcher) as address:
+    store = make_store(pb.Node(id="another"))
+    async with leading(store, managers=()) as dispatcher, serving(dispatcher) as address:
         with pytest.raises(error):
             await answer_to(a_link(address), said)
 
