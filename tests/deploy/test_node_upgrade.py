@@ -151,14 +151,15 @@ def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client, set_up):
     assert failures == []
 
 
-def test_a_project_of_0_3_keeps_its_images_uploads_and_backups(client, tmp_path):
+@pytest.mark.parametrize("release", ["0de3fd11", "216062fb"], ids=["0.3", "0.4"])
+def test_a_project_keeps_its_images_uploads_and_backups(client, release, tmp_path):
     manager, worker = map(client.machines.address, NODES)
     try:
         restic.write_image(tmp_path / "restic.tar")
         restic.program("garage")
     except EngineMissing as reason:
         pytest.skip(str(reason))
-    current = set_up_with(client, "0de3fd11", manager, worker)
+    current = set_up_with(client, release, manager, worker)
     for name in NODES:
         client.sh(name, f"docker import - {IMAGE}", root_file_system())
         client.sh(name, f"docker import - {restic.IMAGE}", (tmp_path / "restic.tar").read_bytes())
