@@ -83,6 +83,9 @@ def lost(stored, current, path=""):
     if isinstance(stored, dict) and isinstance(current, dict):
         # The statuses of scheduled jobs, followed images and backups follow the clock.
         keys = stored.keys() - {"Version", "UpdatedAt", "JobStatus", "FollowStatus", "BackupStatus"}
+        if stored.get("UpdateStatus", {}).get("State") == "updating":
+            # An update that was under way goes on.
+            keys.remove("UpdateStatus")
         return [each for key in keys for each in lost(stored[key], current.get(key), f"{path}.{key}")]
     if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
         return [each for pair in zip(stored, current, strict=True) for each in lost(*pair, f"{path}[]")]

@@ -1,8 +1,9 @@
 """Scripts and alerts that were written for a release find their names in every later version."""
 
+import click
 import pytest
 
-from swarmlet.cli.commandtree import command_infos
+from swarmlet.cli.root import cli
 from swarmlet.node.metrics.catalogue import all_metrics
 from tests.released import DIRECTORY
 
@@ -13,13 +14,18 @@ def lists(name):
 
 @lists("commands.txt")
 def test_every_released_command_has_its_flags(file):
-    current = {
-        command.path: {name for flag in command.flags for name in flag.names} for command in command_infos()
-    }
-
     for line in file.read_text().splitlines():
         path, _, flags = line.partition(":")
-        assert set(flags.split()) - current[path] == set(), path
+        assert set(flags.split()) - accepted_flags(path) == set(), path
+
+
+def accepted_flags(path):
+    """Also those that the help does not show."""
+    command = cli
+    for name in path.split()[1:]:
+        command = command.get_command(click.Context(command), name)
+        assert command is not None, path
+    return {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
 
 
 @lists("metrics.txt")
