@@ -41,13 +41,18 @@ def has_completed(task: pb.Task) -> bool:
 def is_periodic_run(task: pb.Task) -> bool:
     """Whether the task has succeeded, and a long restart delay repeats it: Docker's way to schedule work.
 
-    A task with a port or route is a server, whose clients would wait all that time.
+    The clients of a server would wait all that time.
     """
     return (
         task.status.state == pb.TASK_STATE_COMPLETE
         and task.spec.restart_policy.delay_ns >= PERIOD_NS_MIN
-        and not (task.endpoint.spec.ports or task.endpoint.spec.routes)
+        and not is_server(task)
     )
+
+
+def is_server(task: pb.Task) -> bool:
+    """Whether the task has a published port or a route."""
+    return bool(task.endpoint.spec.ports or task.endpoint.spec.routes)
 
 
 def is_desired_up(task: pb.Task) -> bool:

@@ -14,10 +14,12 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import in_state_since, is_periodic_run
+from swarmlet.api.taskstate import in_state_since, is_periodic_run, is_server
 from swarmlet.ca.certificate_state import error_of, expiring_from
+from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
+from swarmlet.rules.convergence.slot_tasks import is_done
 from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.options import option_texts
@@ -195,6 +197,8 @@ def task_row(task: pb.Task) -> Row:
         "oneOff": word_of(pb.OneOff, task.one_off),
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
+        # The clients of a server miss it, however it has ended.
+        "done": is_done(task) and not is_server(task),
         "period": task.spec.restart_policy.delay_ns / 1e9 if is_periodic_run(task) else 0,
     }
     if paths := path_names(task):
@@ -223,7 +227,7 @@ def network_row(network: pb.Network) -> Row:
 
 
 def file_row(value: pb.Secret | pb.Config) -> Row:
-    """Returns the row of a secret or config, without its data."""
+    """Returns the row of a secret or config, without its data. A source is a path of a project."""
     return {
         "id": value.id,
         "name": value.spec.name,
@@ -231,6 +235,7 @@ def file_row(value: pb.Secret | pb.Config) -> Row:
         "created": seconds(value.created_at),
         "updated": seconds(value.updated_at),
         "replaced": bool(value.replaced_by),
+        "source": value.spec.labels.get(SOURCE_LABEL, ""),
     }
 
 

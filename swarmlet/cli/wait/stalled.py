@@ -7,9 +7,8 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_desired, is_periodic_run
 from swarmlet.cli.client import Client
-from swarmlet.rules.convergence.slot_tasks import counting_task
+from swarmlet.rules.convergence.slot_tasks import counting_tasks, is_awaited, is_done
 
 
 class Stalled(NamedTuple):
@@ -20,7 +19,7 @@ class Stalled(NamedTuple):
 
 
 def not_running(client: Client) -> list[Stalled]:
-    """Returns the services that lack tasks, by name. No jobs."""
+    """Returns the services that lack tasks, by name. Jobs, and tasks that are done, are not missed."""
     tasks_of = defaultdict(list)
     for task in sorted(client.find(pb.Task), key=lambda task: task.created_at.ToNanoseconds()):
         if not task.one_off:
@@ -28,11 +27,9 @@ def not_running(client: Client) -> list[Stalled]:
     stalled = []
     for service in client.find(pb.Service, status=True):
         tasks, status = tasks_of[service.id], service.service_status
-        waiting = [task for task in tasks if is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING]
-        is_done = any(task.status.state == pb.TASK_STATE_COMPLETE for task in tasks) and (
-            not waiting or is_periodic_run(counting_task(tasks))
-        )
-        if status.running_tasks < status.desired_tasks and not is_job(service.spec.mode) and not is_done:
+        done = sum(map(is_done, counting_tasks(tasks)))
+        if status.running_tasks + done < status.desired_tasks and not is_job(service.spec.mode):
+            waiting = [task for task in tasks if is_awaited(task)]
             failed = [task for task in tasks if task.status.err]
             stalled.append(Stalled(service.spec.name, service.id, next(reversed(failed or waiting), None)))
     return sorted(stalled)

@@ -60,7 +60,7 @@ class Health:
     wanted: int = 0
     running: int = 0
     completed: int = 0
-    """Slots of a job that are done, or of a periodic command between two runs."""
+    """Slots that are done: of a job, of a service that runs once, or of a periodic command for now."""
     starting: int = 0
     failed: int = 0
     """Failures within FAILURE_SECONDS of tasks with the present spec."""
@@ -68,6 +68,8 @@ class Health:
     """The full reason why the last task that should run does not."""
     reason_task: str = ""
     reason_at: float = 0
+    failing_since: float = 0
+    """The first of the failures that have followed each other until now, as far as tasks are remembered."""
     waiting_since: float = 0
     """When the oldest task that does not run yet was created; 0 if there is none."""
     unplaced: int = 0
@@ -120,7 +122,10 @@ def health_of(
     if is_job:
         # Of a job the newest run alone.
         tasks = [task for task in tasks if task.get("iteration") == service["iteration"]]
-    slots, completed = set(), set() if is_job else _between_runs(tasks, now)
+    finished = set() if is_job else _finished(tasks)
+    completed = set() if is_job else finished | _between_runs(tasks, now)
+    slots = set()
+    failures = []
     for task in tasks:
         state, slot = task["state"], slot_of(task)
         is_wanted = task.get("desired", "new") not in _TO_GO
@@ -146,7 +151,12 @@ def health_of(
                 health.waiting_since = min(health.waiting_since or now, due_at)
                 if due_at == math.inf:
                     continue
+        if slot in finished:
+            # It has succeeded in the end, so its failed attempts are no news.
+            continue
         is_of_now = task.get("version", 0) == service["version"]
+        if state in FAILED and is_of_now:
+            failures.append(task["since"])
         if state in FAILED and is_of_now and now - task["since"] < FAILURE_SECONDS:
             health.failed += 1
         if task.get("error") and (is_of_now or is_wanted) and task["since"] >= health.reason_at:
@@ -155,9 +165,28 @@ def health_of(
     if health.waiting_since - health.reason_at > FAILURE_SECONDS:
         # The service ran well in between.
         health.reason, health.reason_task, health.reason_at = "", "", 0
+    health.failing_since = _first_in_a_row(failures, health.reason_at)
     health.completed = len(completed)
     health.wanted = len(slots | completed) if service["replicas"] is None else service["replicas"]
     return health
+
+
+def _finished(tasks: Collection[Row]) -> set[object]:
+    """Returns the slots whose newest task is done for good, as that of a migration is."""
+    if not any(task.get("done") for task in tasks):
+        return set()
+    kept = (task for task in tasks if task.get("desired") != "remove")
+    newest = {slot_of(task): task for task in sorted(kept, key=lambda task: task["created"])}
+    return {slot for slot, task in newest.items() if task.get("done") and "period" not in task}
+
+
+def _first_in_a_row(failures: Iterable[float], last: float) -> float:
+    """Goes back from the last failure to the first before which the service ran well for a while."""
+    first = last
+    for earlier in sorted(failures, reverse=True):
+        if 0 < first - earlier < FAILURE_SECONDS:
+            first = earlier
+    return first
 
 
 def _between_runs(tasks: Collection[Row], now: float) -> set[object]:
@@ -228,11 +257,11 @@ def service_problem(
         blamed = _failure(service["image"], "")
     if is_short and (has_failed or is_late):
         title = f"{name} does not run" if severity == CRITICAL else f"{name} has {count}"
-        since = health.reason_at or health.waiting_since or service["updated"]
+        since = health.failing_since or health.waiting_since or service["updated"]
         return problem(severity, title, since, blamed)
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):
         what = "The update of " if update["state"] == "updating" else ""
-        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.reason_at, blamed)
+        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.failing_since, blamed)
     if service["undo"]:
         # Only an automatic rollback leaves no previous spec; a user's own is no problem.
         return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
@@ -36,6 +36,20 @@ def counting_task(tasks: Sequence[pb.Task]) -> pb.Task:
     if completed or desired:
         return max(completed or desired, key=lambda task: (task.status.state, age_of(task)))
     return max(tasks, key=age_of)
+
+
+def counting_tasks(tasks: Iterable[pb.Task]) -> list[pb.Task]:
+    """Returns the task that counts in each slot of each service. One-off tasks have no slot."""
+    slots: dict[tuple[str, Key], list[pb.Task]] = {}
+    for task in tasks:
+        if not task.one_off and task.desired_state != pb.TASK_STATE_REMOVE:
+            slots.setdefault((task.service_id, key_of(task)), []).append(task)
+    return [counting_task(slot) for slot in slots.values()]
+
+
+def is_awaited(task: pb.Task) -> bool:
+    """Whether the task is wanted, and does not run yet."""
+    return is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING
 
 
 def is_done(task: pb.Task) -> bool:

@@ -71,6 +71,58 @@ def test_what_does_not_run_says_why_in_full() -> None:
     )
 
 
+def a_migration(condition=pb.RESTART_CONDITION_NONE, **options):
+    service = a_service("migrate", **options)
+    service.spec.task_template.restart_policy.condition = condition
+    return service
+
+
+def a_success(service, *, ago=600, **more):
+    task = a_task(service, 1, pb.TASK_STATE_COMPLETE, desired=pb.TASK_STATE_SHUTDOWN, node_id="one")
+    task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
+    return {**task_row(task), "since": NOW_SECONDS - ago, "created": NOW_SECONDS - ago - 5, **more}
+
+
+@pytest.mark.parametrize("condition", [pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE])
+def test_a_migration_that_has_completed_is_no_problem_whatever_came_before(condition):
+    service = a_migration(condition)
+    failures = [a_row(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (70, 80, 90)]
+    tasks = [*failures, a_success(service, ago=60)]
+
+    assert judged(service, *tasks) is None
+    assert health_of(service_row(service), tasks, NOW_SECONDS).completed == 1
+
+
+@pytest.mark.parametrize(("state", "desired"), [("failed", "shutdown"), ("pending", "running")])
+def test_an_earlier_success_does_not_excuse_the_next_migration(state, desired):
+    service = a_migration()
+
+    found = judged(service, a_success(service), a_row(service, state, error="why", ago=60, desired=desired))
+
+    assert found == (CRITICAL, "migrate does not run", "why")
+
+
+def test_a_server_is_missed_although_it_has_ended_with_success():
+    server, restarted = a_migration(), a_migration(pb.RESTART_CONDITION_ANY)
+    server.spec.endpoint_spec.routes.add()
+
+    for service in (server, restarted):
+        service.updated_at.FromSeconds(1)
+        assert judged(service, a_success(service)) == (CRITICAL, "migrate does not run", "")
+
+
+def test_a_service_fails_since_the_first_of_its_failures_in_a_row():
+    service = a_service("web")
+    row = service_row(service)
+    tasks = [
+        a_row(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (7, 60, 120, 9000)
+    ]
+
+    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+
+    assert found.since == NOW_SECONDS - 120
+
+
 def a_nightly_run(service, *, ago):
     service.spec.task_template.restart_policy.delay_ns = 86_400 * 10**9
     task = a_task(service, node_id="one")
