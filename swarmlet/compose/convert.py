@@ -228,7 +228,7 @@ def _data(project: Project, kind: str, name: str) -> bytes:
         if variable not in project.variables:
             project.refuse((*place, "environment"), f'environment variable "{variable}" is not set')
             return b""
-        return _bytes(project.variables[variable])
+        return _bytes(project.variables.inserted(variable))
     if "file" not in declared:
         project.refuse(place, f"{kind}.{name} must have a file, an environment, or be external")
         return b""

@@ -359,7 +359,7 @@ class Reader:
             # Docker's rule: a variable without a value, or with an empty one, gets the user's own. Docker has
             # no `.env`, so that is not used for empty ones.
             service["environment"] = {
-                key: self._passed_on(key) if value is None else value or self.environment.get(key, "")
+                key: self._passed_on(key) if value is None else value or self._of_user(key)
                 for key, value in given.items()
             }
         for owner in (service, service.get(EXTENSION, {})):
@@ -367,6 +367,11 @@ class Reader:
                 variables = step.get("environment", {})
                 variables.update({key: self._passed_on(key) for key in variables if variables[key] is None})
         return service
+
+    def _of_user(self, name: str) -> str:
+        value = self.environment.get(name, "")
+        self.variables.outside.inserted.add(value)
+        return value
 
     def _passed_on(self, name: str) -> str | None:
         return self.variables.inserted(name) if name in self.variables else None

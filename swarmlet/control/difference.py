@@ -20,6 +20,7 @@ from swarmlet.api.docker_json import to_docker
 from swarmlet.rules.routes.spec import route_name
 from swarmlet.util.quantities import format_duration
 
+NOT_SHOWN: Final = "(not shown)"
 _ITEM_KEYS: Final = ("SecretName", "ConfigName", "TargetPort", "Target", "PathInContainer", "Name")
 """The first of these that an item of a list has identifies it; without any, its position does."""
 
@@ -32,14 +33,15 @@ class Difference:
     """As in Docker's JSON; None if it is not set."""
     new: Any = None
     is_hidden: bool = False
-    """The values are left out."""
+    """The old value is left out, and the new one too if it is None."""
     field: str = ""
     """Its name in the message, which has the unit."""
 
     def __str__(self) -> str:
-        if self.is_hidden:
-            return f"{self.path}: changed (not shown)"
-        return f"{self.path}: {self.text_of(self.old)} -> {self.text_of(self.new)}"
+        if self.is_hidden and self.new is None:
+            return f"{self.path}: changed {NOT_SHOWN}"
+        old = NOT_SHOWN if self.is_hidden else self.text_of(self.old)
+        return f"{self.path}: {old} -> {self.text_of(self.new)}"
 
     def text_of(self, value: Any) -> str:
         """Formats `old` or `new` for people, on one line."""

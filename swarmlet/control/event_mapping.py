@@ -132,6 +132,17 @@ def _event(change: Change, kind: str, action: str, actor_id: str) -> pb.Event:
     return pb.Event(type=kind, action=action, actor_id=actor_id, time=change.time, index=change.index)
 
 
+def without_labels(event: pb.Event) -> dict[str, str]:
+    """Returns the event's attributes without the labels of its container, which may have passwords."""
+    return {
+        name: text
+        for name, text in event.attributes.items()
+        if event.type != CONTAINER
+        or name in ("name", "image", "exitCode", "error")
+        or name.startswith(_LABEL)
+    }
+
+
 def _leaves_volumes(change: Change) -> bool:
     """Whether a task has just been assigned to another node than the one with its sticky volumes."""
     new = change.new

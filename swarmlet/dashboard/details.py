@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import aclosing
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -27,11 +27,9 @@ from swarmlet.dashboard.request_context import PARTS, access_of, control_of
 from swarmlet.dashboard.websocket import logs_request
 from swarmlet.monitoring.rows import ROWS
 from swarmlet.rules.routes.spec import route_name
+from swarmlet.stack.redaction import masked
 
 _HIDDEN: Final = "(shown to operators)"
-_DRIVERS: Final = ("DriverConfig", "LogDriver")
-"""Of a volume, and of logs."""
-_HIDDEN_PATHS: Final = (".Env[", *(f".{driver}.Options[" for driver in _DRIVERS))
 _SMALL_BYTES_MAX: Final = 16 * 1024
 """Larger objects may take too long to convert on the event loop."""
 
@@ -57,7 +55,7 @@ async def current_user(request: web.Request) -> web.Response:
 async def inspect(request: web.Request) -> web.Response:
     """Responds with the object in Docker's JSON.
 
-    Variables often hold passwords, so a viewer gets only their names.
+    A viewer gets no free text, which may have passwords, and no data of a config.
     """
     kind = request.match_info["kind"]
     if kind not in ROWS:
@@ -67,29 +65,15 @@ async def inspect(request: web.Request) -> web.Response:
 
     def as_json() -> str:
         found = to_docker(stored)
-        if access.role != pb.ACCESS_ROLE_OPERATOR:
-            _hide(found)
+        # A node has nothing of a project, and its labels say where tasks can run.
+        if access.role != pb.ACCESS_ROLE_OPERATOR and kind != "node":
+            found = masked(found, _HIDDEN)
+            if "Data" in found.get("Spec", {}):
+                found["Spec"]["Data"] = ""
         return json.dumps(found)
 
     is_large = stored.ByteSize() > _SMALL_BYTES_MAX
     return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
-
-
-def _hide(value: Any) -> None:
-    """Masks the values of variables and driver options, which may be passwords, and the data of configs."""
-    if isinstance(value, list):
-        for item in value:
-            _hide(item)
-    elif isinstance(value, dict):
-        for key, item in value.items():
-            if key == "Env" and isinstance(item, list):
-                value[key] = [f"{text.partition('=')[0]}={_HIDDEN}" for text in item]
-            elif key in _DRIVERS and isinstance(item, dict) and "Options" in item:
-                item["Options"] = dict.fromkeys(item["Options"], _HIDDEN)
-            elif key == "Data":
-                value[key] = ""
-            else:
-                _hide(item)
 
 
 async def history(request: web.Request) -> web.Response:
@@ -100,7 +84,7 @@ async def history(request: web.Request) -> web.Response:
     except (NotFound, FailedPrecondition) as error:
         # The service has just been removed, or the swarm has older managers.
         return web.json_response({"error": error.message})
-    lines = partial(_difference_lines, shows_variables=access.role == pb.ACCESS_ROLE_OPERATOR)
+    lines = partial(_difference_lines, is_operator=access.role == pb.ACCESS_ROLE_OPERATOR)
 
     def as_json() -> str:
         rows = [
@@ -121,19 +105,17 @@ async def history(request: web.Request) -> web.Response:
     return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
 
 
-def _difference_lines(changes: Iterable[Difference], *, shows_variables: bool) -> list[tuple[str, str]]:
+def _difference_lines(changes: Iterable[Difference], *, is_operator: bool) -> list[tuple[str, str]]:
     """Returns the lines of a diff, each with its sign, "-" or "+"."""
     lines = []
     for change in changes:
         name = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
-        is_hidden = not shows_variables and any(part in change.path for part in _HIDDEN_PATHS)
         if change.is_hidden:
             lines.append(("+", f"{name}: changed"))
         for sign, value in (("-", change.old), ("+", change.new)):
             if value is not None:
-                if not shows_variables:
-                    _hide(value)
-                lines.append((sign, f"{name}: {_HIDDEN if is_hidden else change.text_of(value)}"))
+                shown = value if is_operator else masked(value, _HIDDEN, change.path)
+                lines.append((sign, f"{name}: {_HIDDEN if shown == _HIDDEN else change.text_of(shown)}"))
     return lines
 
 

@@ -58,7 +58,8 @@ async def preview(request: web.Request) -> web.Response:
     require_operator(access)
     body, parts = await body_of(request, access), request.app[PARTS]
     plan, state, warnings = await _plan(body, parts.node, parts.worker)
-    found = await preview_plan(cluster_of(parts.node.control()), plan, state)
+    # The operator has the stack's file, with all its values, on the same page.
+    found = await preview_plan(cluster_of(parts.node.control()), plan, state, is_redacted=False)
     lines = await parts.worker.run(difference, body.get("base", ""), body.get("file", ""))
     return web.json_response(
         {

@@ -23,6 +23,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_STEP_SECONDS
 from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.event_mapping import without_labels
 from swarmlet.control.frontend import followed_logs
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl
@@ -283,5 +284,5 @@ def _event_row(event: pb.Event) -> Row:
         "at": seconds(event.time),
         "index": event.index,
         "author": event.attributes["author"] if event.HasField("author") else "",
-        "facts": dict(event.attributes),
+        "facts": without_labels(event),
     }

@@ -13,7 +13,6 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
-from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
@@ -69,8 +68,11 @@ class _Target:
     is_rollback: bool = False
 
 
-async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
-    """Returns what the plan would change. Call it once the images are pinned. Raises SwarmletError."""
+async def preview_plan(cluster: Cluster, plan: Plan, state: State, *, is_redacted: bool = True) -> Preview:
+    """Returns what the plan would change. Call it once the images are pinned. Raises SwarmletError.
+
+    Only who may read the stack's passwords, and keeps no log of it, may ask for a plan that is not redacted.
+    """
     targets = [_Target(service, None) for service in plan.removed]
     for change in (*plan.services, *plan.other_users):
         after = [f"{plan.stack.name}_{need}" for need in change.needs]
@@ -81,7 +83,8 @@ async def preview_plan(cluster: Cluster, plan: Plan, state: State) -> Preview:
         *map(_of_payload, plan.payloads),
     ]
     preview.warnings[:0] = plan.warnings
-    _redact(preview.changes, Redaction.of_plan(plan))
+    if is_redacted:
+        _redact(preview.changes, Redaction.of_plan(plan))
     preview.losses = await losses_of_plan(cluster, plan)
     return preview
 
@@ -114,8 +117,8 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
 async def _of_one(cluster: Cluster, target: _Target, state: State) -> Preview:
     preview = await _of_services(cluster, [target], state)
     specs = [spec for spec in (target.current and target.current.spec, target.spec) if spec is not None]
-    if any(STACK_LABEL in spec.labels for spec in specs):
-        _redact(preview.changes, Redaction.of_specs(specs))
+    if redaction := Redaction.of_specs(specs):
+        _redact(preview.changes, redaction)
     return replace(
         preview, losses=await read_losses(cluster, specs=[target.spec], is_rollback=target.is_rollback)
     )
@@ -155,13 +158,11 @@ def _changed_lines(before: bytes, after: bytes) -> list[str]:
 
 def _redact(changes: Iterable[Change], redaction: Redaction) -> None:
     for change in changes:
-        change.settings = [
-            replace(each, old=None, new=None, is_hidden=True) if redaction.hides(each) else each
-            for each in change.settings
-        ]
-        if redaction.hides_lines(change.lines):
-            change.lines = []
-            change.settings.append(Difference("Data", is_hidden=True))
+        change.settings = redaction.settings(change.settings)
+        if change.lines:
+            change.lines = redaction.lines(change.lines)
+            if not change.lines:
+                change.settings.append(Difference("Data", is_hidden=True))
 
 
 # ---- services

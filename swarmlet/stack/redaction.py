@@ -1,63 +1,124 @@
-"""Which values a plan does not show: dry runs end up in the logs of CI. Pure."""
+"""The one rule that keeps a project's passwords out of dry runs, histories and viewers' pages. Pure.
+
+A password can be in any *free text* of a spec: a variable, a command, a health check, a label, an option of
+a driver, a line of a config. A stored spec does not say which of these came from `.env` or an `env_file`.
+So free text is shown only if the Compose files at hand spell it out, which is never known of a deployed
+value. The rule needs no record of earlier deployments, and holds for those of every version.
+
+Names of objects, images and paths are no free text: nobody could read a page without them.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
 
 from swarmlet.api import pb
-from swarmlet.compose.interpolation import OutsideValues
-from swarmlet.control.difference import Difference
-from swarmlet.stack.plan import Plan
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.difference import NOT_SHOWN, Difference
 
-_SECRET_LENGTH_MIN: Final = 4
-"""Shorter data is part of too many values by chance."""
-_PASSWORD_LENGTH_MIN: Final = 8
-"""Of a value that may be one. Env files are full of shorter ones, like `true`."""
+if TYPE_CHECKING:
+    from swarmlet.stack.plan import Plan
+
+_MAP: Final = r"(^|\.)(Env|Labels|DriverOpts|\w*Driver\w*\.Options)"
+_OWN_LABEL: Final = r"com\.docker\.stack\.|(io\.)?swarmlet\."
+_FREE_TEXT_MAP: Final = re.compile(f"{_MAP}$")
+_FREE_TEXT: Final = re.compile(rf"(^|\.)(Command|RestoreCommand|Args|Test)$|{_MAP}\[(?!{_OWN_LABEL})")
+"""Paths as `Difference` writes them."""
 _NAMING: Final = re.compile(r"^Name$|\.Image$|\[com\.docker\.stack\.|\.(Secrets|Configs|Networks)\[")
 """Settings that name objects: to hide the image `postgres:17` would give the password `postgres` away."""
-_COMMANDS: Final = re.compile(r"\.(Command|Args|Test|PreStart)")
+_WORD_BREAKS: Final = re.compile(r"""[\s'"\\]+""")
+_PART_LENGTH_MIN: Final = 4
+"""A shorter value is part of too many texts by chance."""
+_PASSWORD_LENGTH_MIN: Final = 8
+"""Of a value that is looked for outside free text. Env files are full of shorter ones, like `true`."""
+
+
+def masked(value: Any, mask: str, path: str = "", is_shown: Callable[[Any], bool] = lambda _: False) -> Any:
+    """Returns Docker's JSON with `mask` for its free text. `path` is where the value lies in its object."""
+    if _FREE_TEXT.search(path):
+        return value if not any(_texts(value)) or is_shown(value) else mask
+    if isinstance(value, dict):
+        child = "{}[{}]" if _FREE_TEXT_MAP.search(path) else "{}.{}"
+        return {key: masked(item, mask, child.format(path, key), is_shown) for key, item in value.items()}
+    if isinstance(value, list) and _FREE_TEXT_MAP.search(path):
+        variables = (text.partition("=") for text in value)
+        return [
+            name + equals + masked(text, mask, f"{path}[{name}]", is_shown)
+            for name, equals, text in variables
+        ]
+    if isinstance(value, list):
+        return [masked(item, mask, path, is_shown) for item in value]
+    return value
 
 
 class Redaction:
-    def __init__(
-        self, outside: OutsideValues, secrets: Iterable[pb.SecretSpec], deployed: Iterable[pb.ServiceSpec]
-    ) -> None:
-        self._has_env_files = bool(outside.of_env_files)
-        self._inserted = _longer(outside.inserted, _SECRET_LENGTH_MIN)
-        # One variable may fill both a secret and a setting.
-        data = (spec.data.decode(errors="replace").strip() for spec in secrets)
-        self._secrets = {"PRIVATE KEY-----", *_longer(data, _SECRET_LENGTH_MIN)}
-        # The variables of the deployed services have what env files had before.
-        self._earlier = _longer(_variables(deployed), _PASSWORD_LENGTH_MIN)
-        if self._has_env_files:
-            self._secrets |= self._earlier | _longer(outside.of_env_files, _PASSWORD_LENGTH_MIN)
+    """Applies the rule to the differences that a command prints: they end up in the logs of CI."""
+
+    def __init__(self, outside: Iterable[str] | None, passwords: Iterable[str]) -> None:
+        """`outside` are the values that the files have taken from elsewhere; None without files.
+
+        `passwords` are also hidden in settings that are no free text.
+        """
+        self._outside = None if outside is None else set(outside)
+        # A command is split into words after its variables are replaced, and a config into lines.
+        words = (word for value in self._outside or () for word in (value, *_WORD_BREAKS.split(value)))
+        self._outside_parts = _longer(words, _PART_LENGTH_MIN)
+        self._passwords = {"PRIVATE KEY-----", *passwords}
 
     @classmethod
     def of_plan(cls, plan: Plan) -> Redaction:
-        deployed = (change.current.spec for change in plan.services if change.current)
-        return cls(plan.stack.outside_values, plan.stack.secrets, deployed)
+        deployed = [change.current.spec for change in plan.services if change.current]
+        if not plan.is_deployment:
+            return cls._without_files([*deployed, *(change.spec for change in plan.services)])
+        outside = plan.stack.outside_values
+        # One variable may fill both a secret and a setting.
+        data = (spec.data.decode(errors="replace").strip() for spec in plan.stack.secrets)
+        passwords = _longer(data, _PART_LENGTH_MIN)
+        if outside.of_env_files:
+            # The variables of the deployed services have what the env files had before.
+            passwords |= _longer({*outside.of_env_files, *_variables(deployed)}, _PASSWORD_LENGTH_MIN)
+        return cls(outside.inserted | outside.of_env_files, passwords)
 
     @classmethod
-    def of_specs(cls, specs: Iterable[pb.ServiceSpec]) -> Redaction:
-        """For a stack's service without the stack's files: any variable may be from an env file."""
-        return cls(OutsideValues(of_env_files=_variables(specs)), (), ())
+    def of_specs(cls, specs: Iterable[pb.ServiceSpec]) -> Redaction | None:
+        """For the specs of one service, without files. None if it is no stack's, and so never had any."""
+        specs = list(specs)
+        return cls._without_files(specs) if any(STACK_LABEL in spec.labels for spec in specs) else None
 
-    def hides(self, setting: Difference) -> bool:
-        values = [setting.old, setting.new]
-        if ".Env[" in setting.path or any(isinstance(each, dict) and "Env" in each for each in values):
-            # A spec does not say where its variables came from.
-            if self._has_env_files or setting.new is None or _contains(values, self._inserted):
-                return True
-        elif _COMMANDS.search(setting.path) and _contains(values, self._inserted | self._earlier):
-            return True
-        return not _NAMING.search(setting.path) and _contains(values, self._secrets)
+    @classmethod
+    def _without_files(cls, specs: Iterable[pb.ServiceSpec]) -> Redaction:
+        return cls(None, _longer(_variables(specs), _PASSWORD_LENGTH_MIN))
 
-    def hides_lines(self, lines: list[str]) -> bool:
-        """Whether one of the two texts of a diff has a secret, as far as they are shown."""
-        texts = ["\n".join(line[1:] for line in lines if line[0] != sign) for sign in "+-"]
-        return _contains(texts, self._secrets)
+    def settings(self, settings: Iterable[Difference]) -> list[Difference]:
+        """Returns the differences without the values that may be passwords."""
+        return [self._setting(each) for each in settings]
+
+    def lines(self, diff: list[str]) -> list[str]:
+        """Returns a config's diff without the text of its removed lines; nothing if the rest has a secret."""
+        kept = "\n".join(line[1:] for line in diff if line[0] in " +")
+        if not self._is_spelled_out(kept) or _contains(kept, self._passwords):
+            return []
+        return [f"-{NOT_SHOWN}" if line[0] == "-" else line for line in diff]
+
+    def _setting(self, setting: Difference) -> Difference:
+        old = masked(setting.old, NOT_SHOWN, setting.path)
+        new = masked(setting.new, NOT_SHOWN, setting.path, self._is_spelled_out)
+        has_password = not _NAMING.search(setting.path) and _contains([old, new], self._passwords)
+        if has_password or new == NOT_SHOWN:
+            return replace(setting, old=None, new=None, is_hidden=True)
+        if old == NOT_SHOWN:
+            return replace(setting, old=None, new=new, is_hidden=True)
+        return replace(setting, old=old, new=new)
+
+    def _is_spelled_out(self, value: Any) -> bool:
+        if self._outside is None:
+            return False
+        return self._outside.isdisjoint(filter(None, _texts(value))) and not _contains(
+            value, self._outside_parts
+        )
 
 
 def _variables(specs: Iterable[pb.ServiceSpec]) -> set[str]:

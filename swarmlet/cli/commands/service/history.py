@@ -54,13 +54,14 @@ def history(
         history_of(client.read(client.control.ListRevisions, pb.ListRevisionsRequest(reference=args[0])))
     )
     first, last = entries[0].revision.number, entries[-1].revision.number
+    specs = [entry.revision.spec for entry in entries]
     if revision is not None:
         entries = [entry for entry in entries if entry.revision.number == revision]
         if not entries:
             known = f"{first} to {last}" if first < last else f"only {last}"
             raise CliError(f"service {args[0]} has no revision {revision}: its history has {known}")
         if not template:
-            echo("\n".join(map(one_line, _details(entries[0], last))))
+            echo("\n".join(map(one_line, _details(entries[0], last, specs))))
             return
     rows = [_row(entry, last) for entry in entries]
     for row in rows if template in (None, "", "table") else ():
@@ -84,23 +85,29 @@ def _row(entry: HistoryEntry, last: int) -> dict[str, Any]:
     }
 
 
-def _details(entry: HistoryEntry, last: int) -> list[str]:
-    from swarmlet.control.difference import differences
+def _details(entry: HistoryEntry, last: int, specs: list[pb.ServiceSpec]) -> list[str]:
+    """Describes a revision; `specs` are those of all revisions."""
+    from swarmlet.control.difference import NOT_SHOWN, differences
     from swarmlet.control.revision_changes import readable_spec
+    from swarmlet.stack.redaction import Redaction
 
     revision, row = entry.revision, _row(entry, last)
+    changes = entry.changes
+    settings = [each for each in differences(None, readable_spec(revision)) if not each.is_hidden]
+    if redaction := Redaction.of_specs(specs):
+        changes = redaction.settings(changes)
+        settings = redaction.settings(settings)
     lines = [
         f"Revision:  {revision.number}{' (current)' if row['Current'] else ''}",
         f"Created:   {row['CreatedAt']}",
         f"Author:    {row['Author']}{f' on {revision.author.node}' if revision.author.node else ''}",
         f"Changes:   {entry.summary}",
-        *(f"  {change}" for change in entry.changes),
+        *(f"  {change}" for change in changes),
     ]
     if revision.obstacle:
         lines.append(f"Rollback:  not possible: {revision.obstacle}")
-    settings = differences(None, readable_spec(revision))
     return [
         *lines,
         "Settings:",
-        *(f"  {each.path}: {each.text_of(each.new)}" for each in settings if not each.is_hidden),
+        *(f"  {each.path}: {NOT_SHOWN if each.is_hidden else each.text_of(each.new)}" for each in settings),
     ]

@@ -48,7 +48,7 @@ def test_a_dry_run_prints_the_plan_and_changes_nothing(shop: Cluster) -> None:
     assert result.stdout == f"""\
 ~ update config shop_site
     @@ -1,2 +1,2 @@
-    -listen 80;
+    -(not shown)
     +listen 81;
      root /srv;
 - remove service shop_old
@@ -58,7 +58,7 @@ def test_a_dry_run_prints_the_plan_and_changes_nothing(shop: Cluster) -> None:
     Mode.Replicated.Replicas: 1
     Tasks: 1 created
 ~ update service shop_web
-    TaskTemplate.ContainerSpec.Env[COLOUR]: "green" -> "blue"
+    TaskTemplate.ContainerSpec.Env[COLOUR]: (not shown) -> "blue"
     TaskTemplate.ContainerSpec.Configs[shop_site].ConfigID: "{config_id}" -> "(new version)"
     Tasks: 2 replaced
 
