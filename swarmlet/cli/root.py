@@ -53,6 +53,20 @@ _COMMAND_GROUPS = {
     "restart": Lazy("swarmlet.cli.commands.service.change", "restart", hidden=True),
     "stats": Lazy("swarmlet.cli.commands.service.stats", "stats", hidden=True),
 }
+_SECTIONS = {
+    "Common Commands": ("compose", "service", "node", "dashboard"),
+    "Management Commands": (
+        "backup",
+        "certificate",
+        "context",
+        "image",
+        "network",
+        "route",
+        "system",
+        "volume",
+    ),
+    "Swarm Commands": ("config", "secret", "stack", "swarm"),
+}
 
 
 def _version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
@@ -64,7 +78,11 @@ def _version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
 
 
 @click.group(
-    cls=Root, lazy=_COMMAND_GROUPS, name="swarmlet", context_settings={"help_option_names": ["-h", "--help"]}
+    cls=Root,
+    lazy=_COMMAND_GROUPS,
+    sections=_SECTIONS,
+    name="swarmlet",
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.option(
     "-H",

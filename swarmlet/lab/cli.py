@@ -120,7 +120,14 @@ def env(docker: bool, directory: Path | None) -> None:
 
 
 @lab.command()
-@click.option("--format", "form", type=click.Choice(["table", "json"]), default="table", show_default=True)
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["table", "json"]),
+    default="table",
+    show_default=True,
+    help="Format of the output",
+)
 @_directory
 def status(form: str, directory: Path | None) -> None:
     """Show the nodes, also the dead ones."""
@@ -263,7 +270,11 @@ def logs(node: str, follow: bool, tail: int | None, directory: Path | None) -> N
 
 @lab.command()
 @click.option(
-    "--runtime", type=click.Choice(["auto", "docker", "process"]), default="auto", show_default=True
+    "--runtime",
+    type=click.Choice(["auto", "docker", "process"]),
+    default="auto",
+    show_default=True,
+    help="Run tasks as containers or as processes",
 )
 @click.option("--keep", is_flag=True, help="Leave the cluster running at the end")
 @_directory

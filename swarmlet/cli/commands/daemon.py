@@ -107,9 +107,20 @@ def _parse_restart_grace(text: str) -> timedelta:
 @click.option("--docker-host", default="", envvar="DOCKER_HOST", metavar="url", help="Docker Engine to use")
 # Docker allows no less than 1h0m0s either: managers would do little but sign. The flag is for tests of
 # renewals, like the project's own, which cannot wait for half an hour.
-@click.option("--cert-expiry-min", type=Flag("duration", parse_positive_duration, DURATION), hidden=True)
+@click.option(
+    "--cert-expiry-min",
+    type=Flag("duration", parse_positive_duration, DURATION),
+    hidden=True,
+    help="Shortest lifetime of node certificates that the swarm accepts",
+)
 # Labs and tests set the variable to "none", so that no route there leads to a public authority.
-@click.option("--acme-directory", default="letsencrypt", envvar="SWARMLET_ACME_DIRECTORY", hidden=True)
+@click.option(
+    "--acme-directory",
+    default="letsencrypt",
+    envvar="SWARMLET_ACME_DIRECTORY",
+    hidden=True,
+    help="Authority for the certificates of routes, if the swarm names none",
+)
 @click.option("--hostname", default="", metavar="string", help="Name of this node (default: the host's name)")
 @click.option(
     "--restart-grace",

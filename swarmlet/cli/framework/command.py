@@ -118,7 +118,7 @@ class BoolFlag(click.Option):
         return click.option(*param_decls, cls=BoolFlag, **{"default": False, **attrs})
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        return _names(self), self.help or ""
+        return None if self.hidden else (_names(self), self.help or "")
 
 
 def _names(option: click.Parameter) -> str:
@@ -297,9 +297,17 @@ class Group(click.Group):
 
     command_class = Command
 
-    def __init__(self, *args: Any, lazy: Mapping[str, Lazy] | None = None, **attrs: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        lazy: Mapping[str, Lazy] | None = None,
+        sections: Mapping[str, Sequence[str]] | None = None,
+        **attrs: Any,
+    ) -> None:
+        """`sections` are headings of the help, with their commands; the others follow under "Commands"."""
         super().__init__(*args, **{"no_args_is_help": False, **attrs})
         self._lazy = dict(lazy or {})
+        self._sections = sections or {}
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Completes names without importing subcommands, as click does to find out which are hidden."""
@@ -382,8 +390,13 @@ class Group(click.Group):
         _write_example(ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(self._shown()))
+        texts = dict(self._shown())
+        width = max(map(len, texts), default=0)
+        named = {name for names in self._sections.values() for name in names}
+        others = [name for name in texts if name not in named]
+        for heading, names in {**self._sections, "Commands": others}.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), texts[name]) for name in names])
 
 
 class Root(Group):
@@ -391,6 +404,14 @@ class Root(Group):
 
     before_command: Callable[[], object] = staticmethod(lambda: None)
     """Called once the command line is parsed: from then on the command handles Ctrl-C."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands before the options, as Docker does."""
+        self.format_commands(ctx, formatter)
+        records = (param.get_help_record(ctx) for param in self.get_params(ctx))
+        with formatter.section("Global Options"):
+            formatter.write_dl([record for record in records if record is not None])
+        formatter.write(f"\nRun '{ctx.command_path} COMMAND --help' for more information on a command.\n")
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

@@ -3,16 +3,20 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner, Result
 
+from swarmlet.cli.framework.command import Group
 from swarmlet.cli.root import cli
 from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, node, seen, service, task
 
@@ -111,6 +115,36 @@ def test_noun_alone_prints_its_help() -> None:
     assert result.exit_code == 0
     assert result.stdout.startswith("Usage:  swarmlet service COMMAND\n")
     assert "Fetch the logs of a service or task" in result.stdout
+
+
+def test_help_groups_the_commands_and_names_each_once() -> None:
+    commands, _, options = run("--help").stdout.partition("Global Options:")
+
+    headings = re.findall(r"^(\w.*):$", commands, re.MULTILINE)
+    names = re.findall(r"^  ([a-z]+)  ", commands, re.MULTILINE)
+    assert headings == ["Common Commands", "Management Commands", "Swarm Commands", "Commands"]
+    assert sorted(names) == cli.list_commands(None)
+    assert "--host" in options
+
+
+def all_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
+    """Also those that no help lists."""
+    yield path, command
+    if isinstance(command, Group):
+        for name in {*command.commands, *command._lazy}:
+            yield from all_commands(command.get_command(None, name), f"{path} {name}")
+
+
+def test_every_flag_has_a_help_text_and_hidden_ones_are_not_listed() -> None:
+    flags = [
+        (f"{path} {flag.opts[-1]}", flag, click.Context(command))
+        for path, command in all_commands(cli, "swarmlet")
+        for flag in command.params
+        if isinstance(flag, click.Option)
+    ]
+
+    assert [name for name, flag, _ in flags if not (flag.help or "").strip()] == []
+    assert [name for name, flag, context in flags if flag.hidden and flag.get_help_record(context)] == []
 
 
 def test_help_says_when_a_create_is_done() -> None:

@@ -43,7 +43,9 @@ def compose(**_: Any) -> None:
 
 @compose.command("up", **_SERVICES)
 @allow_flag
-@BoolFlag.option("--build", hidden=True)
+@BoolFlag.option(
+    "--build", hidden=True, help="Accepted as in Compose: images are built unless --no-build is given"
+)
 @BoolFlag.option("-d", "--detach", help="Exit immediately instead of waiting for the services to converge")
 @dry_run_flags
 @BoolFlag.option("--force", help="Overwrite secrets and configs that were changed outside the project")
@@ -58,7 +60,9 @@ def compose(**_: Any) -> None:
 @quiet_flag
 @BoolFlag.option("--remove-orphans", help="Remove services that the files no longer have")
 @click.option("--scale", multiple=True, metavar="SERVICE=NUM", help="Override the replicas of the files")
-@BoolFlag.option("--wait", hidden=True)
+@BoolFlag.option(
+    "--wait", hidden=True, help="Accepted as in Compose: the command waits unless --detach is given"
+)
 @wait_timeout_flag
 @BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
 @click.pass_obj
@@ -88,7 +92,9 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
 
 @compose.command("down")
 @allow_flag
-@BoolFlag.option("--remove-orphans", hidden=True)
+@BoolFlag.option(
+    "--remove-orphans", hidden=True, help="Accepted as in Compose: all services of the project are removed"
+)
 @BoolFlag.option("-v", "--volumes", help="Also delete the project's volumes, after naming them and asking")
 @wait_timeout_flag
 @click.pass_obj
@@ -115,7 +121,7 @@ for _verb, _help in {
 
 
 @compose.command("pull", **_SERVICES)
-@BoolFlag.option("-q", "--quiet", hidden=True)
+@BoolFlag.option("-q", "--quiet", hidden=True, help="Accepted as in Compose, and changes nothing")
 @click.pass_obj
 def pull(options: GlobalOptions, /, args: tuple[str, ...], **_: Any) -> None:
     """Fail if a service's tag has a newer image, which "up --pull always" deploys"""

@@ -42,7 +42,9 @@ _flags = together(
     FLAGS,
     BoolFlag.option("-i", "--interactive", default=True, help="Keep STDIN open (default true)"),
     BoolFlag.option("-T", "--no-tty", "--no-TTY", "no_tty", help="No pseudo-TTY, also at a terminal"),
-    BoolFlag.option("-t", "--tty", hidden=True),
+    BoolFlag.option(
+        "-t", "--tty", hidden=True, help="Accepted as in Compose: a terminal gets a TTY by default"
+    ),
 )
 
 
@@ -62,8 +64,8 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
 @click.command("run", usage="[OPTIONS] SERVICE [COMMAND] [ARG...]", **_COMMAND)
 @allow_flag
 @ENTRYPOINT
-@BoolFlag.option("--no-deps", hidden=True)
-@BoolFlag.option("--rm", hidden=True)
+@BoolFlag.option("--no-deps", hidden=True, help="Accepted as in Compose, and changes nothing")
+@BoolFlag.option("--rm", hidden=True, help="Accepted as in Compose: the container is always removed")
 @_flags
 @click.pass_obj
 def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
