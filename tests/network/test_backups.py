@@ -244,7 +244,7 @@ def test_files_that_vanish_fail_no_backup_and_a_rehearsal_leaves_nothing(site):
         site.back_up("busy")
 
     assert site.job("busy")["LastRestored"] == "never"
-    assert "restore of busy: done" in site.lab.swarmlet("backup", "verify", "busy", timeout=240)
+    assert "restore test of busy: done" in site.lab.swarmlet("backup", "verify", "busy", timeout=240)
     assert site.job("busy")["LastRestored"].endswith("ago")
     site.lab.until(lambda: "rehearsal" not in site.lab.swarmlet("volume", "ls"), "no scratch volume")
     assert "busy ok" in site.lab.swarmlet("volume", "ls", "--format", "{{.Name}} {{.Backup}}")

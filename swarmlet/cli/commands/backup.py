@@ -100,7 +100,7 @@ def now(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
 @BoolFlag.option("-d", "--detach", help="Exit at once instead of waiting for the result")
 @click.pass_obj
 def verify(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
-    """Rehearse the restore of services; without names of all that have backups
+    """Run a restore test of the named services, or of all that have backups
 
     Restores the newest backup into a scratch volume, and removes that again. The service is not touched.
     """
@@ -188,8 +188,11 @@ def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
         policy, rehearsal = service.spec.backup, service.rehearsal_status
         method = policy.database or ("command" if policy.command else "stop" if policy.stop else "live")
         restored = ago(rehearsal.last_success, at) if rehearsal.HasField("last_success") else "never"
+        if restored == "never" and 0 < status.last_success.seconds < service.created_at.seconds:
+            # The backup is an earlier service's, as after `compose down`. Its restore tests went with it.
+            restored = "unknown"
         if rehearsal.error and not error:
-            error = f"rehearsal: {rehearsal.error}"
+            error = f"restore test: {rehearsal.error}"
             state = "rehearsal failed" if state == "ok" and not rehearsal.is_skipped else state
         if state == "ok" and (added := added_volumes(service)):
             state, error = "scheduled", f"no backup yet of {', '.join(added)}"

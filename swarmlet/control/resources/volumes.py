@@ -272,7 +272,7 @@ def key_of(name: str, replica: int = SHARED) -> VolumeKey:
     """Returns the key of a volume. Raises InvalidArgument."""
     if is_path(name):
         raise InvalidArgument(
-            f"{name[:300]!r} is a path of a node, whose files Swarmlet does not copy: stop its services, "
+            f"{name[:300]!r} is a bind mount, whose files Swarmlet does not copy: stop its services, "
             'copy it yourself, and name its new node with "swarmlet volume claim --force PATH NODE"'
         )
     if not NAME.fullmatch(name):

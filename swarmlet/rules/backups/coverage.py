@@ -20,7 +20,7 @@ ADVICE = (
     f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
 )
 PATH_ADVICE = (
-    "Backups do not read paths of the node: keep the data in a named volume, or save a dump with "
+    "Backups do not read bind mounts: keep the data in a named volume, or save a dump with "
     f"--backup-command. The service label {NO_BACKUP_LABEL}=PATH says that the mount at PATH needs none"
 )
 VOLUMES_SHOWN_MAX = 100

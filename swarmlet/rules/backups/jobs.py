@@ -37,7 +37,7 @@ class BackupJob(NamedTuple):
     @property
     def title(self) -> str:
         if self.is_rehearsal:
-            return f"rehearsal of the restore of {self.service}"
+            return f"restore test of {self.service}"
         return f"backup of {self.service}" if self.service else _TITLES[self.key]
 
     def state(self, now: datetime) -> str:

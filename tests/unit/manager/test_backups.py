@@ -418,7 +418,7 @@ async def test_failed_rehearsal_is_a_problem_unless_no_node_had_room(outcome, is
     service = await service_after_its_jobs(queued(database="mysql"), outcome)
 
     assert service.rehearsal_status.error and not service.backup_status.error
-    expected = [("critical", "The rehearsal of the restore of db has failed")] if is_problem else []
+    expected = [("critical", "The restore test of db has failed")] if is_problem else []
     assert problems(a_cluster(spec=pb.ClusterSpec(backup=CONFIG)), service) == expected
 
 

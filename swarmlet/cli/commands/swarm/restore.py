@@ -71,7 +71,8 @@ def resume(options: GlobalOptions) -> None:
     """Resume the schedules that "swarm restore" has paused
 
     These are backups, scheduled jobs, updates of followed images, certificate orders and notifications.
-    Never resume a rehearsal: it would write to the repository of the real swarm, and run its jobs.
+    Never resume a swarm that you restored as a test: it would write to the repository of the real swarm,
+    and run its jobs.
     """
     client = options.connect()
     cluster = client.get(pb.Cluster)

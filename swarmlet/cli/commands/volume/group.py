@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import cache
@@ -67,6 +68,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     )
     sizes = _sizes(client) if is_counted else {}
     backups = _backups(client, volumes)
+    copies = Counter(each.name for each in volumes)
     rows = [
         {
             "Name": each.name,
@@ -74,12 +76,19 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             "Size": format_size(sizes[key]) if (key := (each.node_id, each.name)) in sizes else "N/A",
             "Claim": _claim(each),
             "Services": _services(each),
-            "Copy": "superseded" if each.HasField("superseded") else "current" if each.is_current else "",
+            "Copy": _copy(each, has_others=copies[each.name] > 1),
             "Backup": "" if each.HasField("superseded") else backups.get(each.name, ""),
         }
         for each in volumes
     ]
     write_rows(rows, _HEADERS, template=template)
+
+
+def _copy(volume: pb.Volume, *, has_others: bool) -> str:
+    if volume.HasField("superseded"):
+        return "superseded"
+    # The only volume of its name may be outdated if nothing uses it: its data may live on under another name.
+    return "current" if volume.is_current and (has_others or volume.services) else ""
 
 
 def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:

@@ -232,3 +232,17 @@ def test_a_path_of_the_node_is_named_as_lacking_a_backup(run, repository):
 )
 def test_flags_of_a_restore_that_contradict_each_other_are_refused(run, flags, error):
     assert error in run(f"volume restore {flags} data", fails=True)
+
+
+def test_restore_tests_of_a_backup_that_is_older_than_its_service_are_unknown(cluster, run, repository):
+    def recall(transaction):
+        with transaction.edit(cluster.service("db")) as service:
+            service.backup_status.last_success.FromSeconds(service.created_at.seconds - 60)
+
+    listing = "backup ls --format '{{.Name}} {{.LastRestored}}'"
+    run(f"{CREATE} {DAILY} postgres")
+    assert "db never" in run(listing)
+
+    cluster.change(recall)
+
+    assert "db unknown" in run(listing)

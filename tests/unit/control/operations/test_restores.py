@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.control.operations import task_commands
 from swarmlet.control.operations.restore_plans import plan_load
 from swarmlet.control.operations.scratch_volumes import ScratchVolumes
-from swarmlet.control.operations.snapshots import choose_source, snapshots_of
+from swarmlet.control.operations.snapshots import choose_snapshot, choose_source, snapshots_of
 from swarmlet.manager.backups.history import recall_backups
 from swarmlet.rules.backups.databases import DATABASES
 from swarmlet.rules.volumes import VolumeKey
@@ -92,6 +92,15 @@ def test_a_copy_that_is_unclear_or_would_replace_the_original_is_refused(snapsho
 )
 def test_the_backup_of_a_removed_service_is_found_by_either_name(name, found):
     assert choose_source(make_store().view, [DUMP, FILES], pb.RestoreVolumeRequest(name=name)) == found
+
+
+def test_a_restore_by_the_name_of_a_service_names_its_volumes():
+    view = make_store(a_user("web", "uploads", "cache", stop=True)).view
+
+    with pytest.raises(
+        NotFound, match=r"name of a service: name its volume, (uploads or cache|cache or uploads)$"
+    ):
+        choose_snapshot(view, VolumeKey("web"), [FILES], pb.RestoreVolumeRequest(name="web"), None)
 
 
 def test_a_service_inherits_snapshots_only_from_a_removed_one():
