@@ -82,6 +82,7 @@ nav:
       - reference/metrics.md
       - reference/ports.md
       - reference/limits.md
+      - reference/differences.md
       - reference/compared.md
       - reference/parity.md
       - measured.md

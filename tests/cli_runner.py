@@ -24,14 +24,19 @@ _CONTEXT.set_forkserver_preload(
 
 
 def run(
-    words: Sequence[str], *, environment: Mapping[str, str], stdin: str = "", timeout: float
+    words: Sequence[str],
+    *,
+    environment: Mapping[str, str],
+    stdin: str = "",
+    cwd: Path | None = None,
+    timeout: float,
 ) -> subprocess.CompletedProcess[str]:
     """As subprocess.run of the program with these words."""
     with tempfile.TemporaryDirectory(prefix="typed-") as name:
         directory = Path(name)
         (directory / "0").write_text(stdin)
         command = _CONTEXT.Process(
-            target=_command, args=(list(words), dict(environment), str(Path.cwd()), name)
+            target=_command, args=(list(words), dict(environment), str(cwd or Path.cwd()), name)
         )
         # Not by `start`, which also looks at all others: their threads would not be told of their ends.
         child = command._Popen(command)

@@ -1,0 +1,209 @@
+"""The two sides: a server with Docker Compose, and a swarm of three hosts. All are hosts of one lab."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+import docker
+import docker.errors
+
+from swarmlet.api import pb
+from swarmlet.api.v1.control_pb2_grpc import ControlStub
+from swarmlet.lab import cluster, hosts
+from tests import cli_runner, docker_client, lab_logs
+from tests.e2e.conftest import Commands
+from tests.engine.engine import REGISTRY, root_file_system
+from tests.released.sources import ROOT
+
+IMAGE = f"{REGISTRY}/twin"
+NODES, SERVER = ("manager1", "worker1", "worker2"), "worker3"
+TIMEOUT_SECONDS = 240
+_UNHEALTHY = 'HEALTHCHECK --interval=200ms --retries=1 CMD ["false"]'
+
+Done = subprocess.CompletedProcess[str]
+
+
+class Engines:
+    """Looks at one side through its engines, and so in the same way at both."""
+
+    def __init__(self, urls: Iterable[str]) -> None:
+        self.clients = [docker.APIClient(url, version="auto", timeout=TIMEOUT_SECONDS) for url in urls]
+
+    def containers(self, play: str) -> list[tuple[docker.APIClient, dict]]:
+        """The running containers of a play's services, without migrations and one-off commands."""
+        return [
+            (client, container)
+            for client in self.clients
+            for container in client.containers(filters={"label": f"twin.play={play}"})
+            if "twin serve" in container["Command"]
+        ]
+
+    def view(self, play: str) -> dict[tuple[str, str], str]:
+        replicas = defaultdict(list)
+        for client, container in self.containers(play):
+            # A container that has ended since the listing counts as missing.
+            with suppress(docker.errors.APIError):
+                output = client.exec_start(client.exec_create(container["Id"], ["twin", "observe"]))
+                if seen := parse(output.decode()):
+                    replicas[container["Labels"]["twin.service"]].append(seen)
+        view = {}
+        for service, seen in replicas.items():
+            view[service, "replicas"] = str(len(seen))
+            for subject in set().union(*seen):
+                view[service, subject] = " and ".join(sorted({each.get(subject, "missing") for each in seen}))
+        return view
+
+    def stops(self, play: str, since: float, until: float) -> dict[tuple[str, str], int]:
+        """When each service first got a signal ("kill"), and when it last ended ("die")."""
+        filters = {"label": f"twin.play={play}", "event": ["kill", "die"]}
+        events = []
+        for client in self.clients:
+            with closing(client.events(f"{since:.6f}", f"{until:.6f}", filters, decode=True)) as stream:
+                events += stream
+        times: dict[tuple[str, str], int] = {}
+        for event in events:
+            key = event["Actor"]["Attributes"]["twin.service"], event["Action"]
+            choose = min if event["Action"] == "kill" else max
+            times[key] = choose(times.get(key, event["timeNano"]), event["timeNano"])
+        return times
+
+
+def parse(output: str) -> dict[str, str]:
+    """What `twin look` printed, by subject."""
+    seen = {}
+    for line in output.splitlines():
+        if line.startswith(("T_", "./", "/etc/image:")):
+            subject, _, value = line.partition("=" if line.startswith("T_") else ":")
+            seen[subject] = value.removeprefix("T_FILE=").removeprefix("# ")
+    return seen
+
+
+class Sites:
+    def __init__(self, directory: Path, source: Path) -> None:
+        self.directory, self.host_folder = directory, directory / "host"
+        self.lab = Commands(directory / "lab")
+        self._source = source
+        self._environment = {
+            **docker_client.install(directory, self._engine(NODES[0])),
+            "PATH": f"{directory / 'bin'}:{os.environ['PATH']}",
+            "HOME": str(directory / "home"),
+            "PYTHONPATH": str(source),
+            "SWARMLET_LAB_DIR": str(self.lab.directory),
+            "SWARMLET_HOST": f"unix://{self.lab.directory / NODES[0] / 'swarmlet.sock'}",
+            # Compose does not accept the version of conda-forge's buildx.
+            "DOCKER_BUILDKIT": "0",
+        }
+
+    def start(self) -> None:
+        self._must("lab", "up", "--hosts", "--runtime", "docker", "--managers", "1", "--workers", "3")
+        self._must("--host", f"unix://{self.lab.directory / SERVER / 'swarmlet.sock'}", "swarm", "leave")
+        self._must("node", "rm", "--force", SERVER)
+        self.swarm, self.server = Engines(map(self._engine, NODES)), Engines([self._engine(SERVER)])
+        self.host_folder.mkdir()
+        for node in (*NODES, SERVER):
+            # The hosts share this machine's disk, but an absolute path must be each one's own.
+            own = self.directory / f"host-{node}"
+            own.mkdir()
+            self._must("lab", "exec", node, "--", "mount", "--bind", str(own), str(self.host_folder))
+        for tag in ("1", "2", "unhealthy"):
+            archive, changes = _image(tag), [_UNHEALTHY] if tag == "unhealthy" else None
+            for client in (*self.swarm.clients, *self.server.clients):
+                client.import_image_from_data(archive, repository=IMAGE, tag=tag, changes=changes)
+
+    def swarmlet(self, words: Sequence[str], folder: Path) -> Done:
+        if self._source == ROOT:
+            return cli_runner.run(words, environment=self._environment, cwd=folder, timeout=TIMEOUT_SECONDS)
+        return _run([sys.executable, "-m", "swarmlet", *words], folder, self._environment)
+
+    def docker(self, words: Sequence[str], folder: Path) -> Done:
+        return _run(["docker", *words], folder, self._environment | {"DOCKER_HOST": self._engine(SERVER)})
+
+    def create_volume(self, name: str) -> None:
+        """Makes a volume with one file on the server and on one node, as a user does by hand."""
+        for client in (self.server.clients[0], self.swarm.clients[-1]):
+            Path(client.create_volume(name)["Mountpoint"], "first.out").write_text("task-0\n")
+        self.lab.until(lambda: self._volumes(name), f"the swarm knows of {name}", timeout=TIMEOUT_SECONDS)
+
+    def state(self, play: str) -> list[object]:
+        """What a command that refuses must leave as it is, beside the files that services see."""
+        control = self._control()
+        objects = [
+            *control.ListServices(pb.ListServicesRequest()).services,
+            *control.ListConfigs(pb.ListConfigsRequest()).configs,
+            *control.ListNetworks(pb.ListNetworksRequest()).networks,
+        ]
+        specs = {each.id: each.spec for each in objects if each.spec.name.startswith(play)}
+        return [specs, {container["Id"] for _, container in self.swarm.containers(play)}]
+
+    def remove(self, play: str) -> None:
+        """Ends a play's containers, and removes its networks. Its volumes go with the lab."""
+        services = self._control().ListServices(pb.ListServicesRequest()).services
+        names = (each.spec.name for each in services if each.spec.name.startswith(play))
+        if stacks := {name.partition("_")[0] for name in names}:
+            self.swarmlet(["stack", "rm", *stacks], self.directory)
+        (client,) = self.server.clients
+        for container in client.containers(all=True, filters={"label": f"twin.play={play}"}):
+            client.remove_container(container["Id"], force=True, v=True)
+        for network in client.networks(names=[play]):
+            client.remove_network(network["Id"])
+
+    def _volumes(self, name: str) -> list[pb.Volume]:
+        volumes = self._control().ListVolumes(pb.ListVolumesRequest()).volumes
+        return [volume for volume in volumes if volume.name == name]
+
+    def _control(self) -> ControlStub:
+        return ControlStub(self.lab.channel(NODES[0]))
+
+    def _engine(self, node: str) -> str:
+        return f"unix://{self.lab.directory / node / 'docker.sock'}"
+
+    def _must(self, *words: str) -> None:
+        done = self.swarmlet(words, self.directory)
+        assert done.returncode == 0, f"swarmlet {' '.join(words)}: {done.stdout}{done.stderr}"
+
+
+@contextmanager
+def running_sites(source: Path = ROOT) -> Iterator[Sites]:
+    """Both sides, with the Swarmlet in `source`. Raises SwarmletError or EngineMissing without hosts."""
+    hosts.require()
+    directory = Path(tempfile.mkdtemp(prefix="twin-", dir="/tmp"))
+    lab_logs.running.add(directory / "lab")
+    try:
+        sites = Sites(directory, source)
+        sites.start()
+        yield sites
+    finally:
+        lab_logs.running.discard(directory / "lab")
+        if cluster.traces(directory / "lab"):
+            cluster.down(directory / "lab")
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def _run(words: Sequence[str], folder: Path, environment: dict[str, str]) -> Done:
+    return subprocess.run(
+        words, cwd=folder, env=environment, input="", capture_output=True, text=True, timeout=TIMEOUT_SECONDS
+    )
+
+
+def _image(tag: str) -> bytes:
+    archive = io.BytesIO(root_file_system())
+    files = {
+        "bin/twin": Path(__file__).with_name("program.sh").read_bytes(),
+        "etc/image": f"{tag}\n".encode(),
+    }
+    with tarfile.open(fileobj=archive, mode="a") as tar:
+        for name, data in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(data), 0o755
+            tar.addfile(entry, io.BytesIO(data))
+    return archive.getvalue()
