@@ -1,0 +1,166 @@
+"""The twin test's generator, judge and shrinker, and its checkouts."""
+
+import re
+
+import click
+import pytest
+
+from swarmlet.cli.commands.compose.group import compose
+from tests.twin import judge
+from tests.twin.checkouts import Checkouts
+from tests.twin.generator import MOUNTS, count_acts, generate
+from tests.twin.judge import COMMAND, Difference, Judge, Outcome, read_table
+from tests.twin.play import Finding, read_script, verb_of
+from tests.twin.project import Project
+from tests.twin.shrink import shrink
+
+TABLE = """
+| command | what differs | how | the command says |
+|---|---|---|---|
+| `restart`, `exec` | project files | They stay old. | `SERVICE has other files` |
+| `up` | kept files | The task's stays. | `NOT updated in ...: FILE` |
+"""
+UP = ("compose", "up")
+COMMANDS = set(compose.list_commands(click.Context(compose))) - {"import"}
+"""Compose has nothing like `import`."""
+
+
+def web(**files):
+    return {("web", "replicas"): "1", **{("web", f"./conf/{name}"): text for name, text in files.items()}}
+
+
+def kinds(outcome, judging=None):
+    return [each.kind for each in (judging or Judge(read_table(TABLE))).findings(outcome)]
+
+
+class TestGenerator:
+    def test_a_seed_always_gives_the_same_steps(self):
+        assert generate(7, 12) == generate(7, 12) != generate(8, 12)
+        assert count_acts(generate(7, 12)) >= 12
+
+    def test_forty_seeds_have_every_mount_and_every_command(self):
+        steps = [step for seed in range(1, 41) for step in generate(seed, 12)]
+
+        assert {step[2] for step in steps if step[0] == "mount"} >= MOUNTS.keys()
+        assert {step[0] for step in steps} >= {"clone", "rename", "rename-folder", "move", "remove", "needs"}
+        assert {verb_of(step) for step in steps if step[0] == "compose"} == COMMANDS
+
+    def test_any_step_may_be_left_out(self):
+        edits = [step for step in generate(1, 40) if step[0] != "compose"]
+        for missing in edits:
+            project = Project()
+            for step in edits:
+                if step != missing:
+                    project.edit(step)
+
+            assert "compose.yaml" in project.render("play", "image", "/host")
+
+    def test_a_printed_finding_is_a_script_of_its_steps(self):
+        steps = generate(1, 20)
+        finding = Finding(steps, [Difference("web", "status", "0", "1")], "it's over\nsecond line\n")
+
+        assert read_script(str(finding)) == steps
+
+
+class TestJudge:
+    @pytest.mark.parametrize(
+        ("subject", "compose", "swarmlet", "kind"),
+        [
+            ("status", "a failure", "0", "exit status"),
+            ("order", "right", "db before web", "stop order"),
+            ("/etc/image", "2", "1", "image"),
+            ("T_VERSION", "2", "1", "variables"),
+            ("./a", "git-2", "git-1", "project files"),
+            ("./a", "", "git-1", "project files"),
+            ("./a", "local-1", "", "ignored files"),
+            ("./a", "task-1", "git-1", "written files"),
+            ("./a", "", "task-1", "kept files"),
+        ],
+    )
+    def test_a_silent_difference_is_a_finding(self, subject, compose, swarmlet, kind):
+        views = (web() | ({("web", subject): value} if value else {}) for value in (compose, swarmlet))
+
+        assert kinds(Outcome("up", "converged", *views)) == [kind]
+
+    def test_a_missing_service_is_one_finding(self):
+        assert kinds(Outcome("up", "", web(site="git-1"), {})) == ["running services"]
+
+    @pytest.mark.parametrize(
+        ("verb", "output", "ours", "passes"),
+        [
+            ("restart", "web has other files", "git-1", True),
+            ("restart", "db has other files", "git-1", False),
+            ("start", "web has other files", "git-1", False),
+            ("restart", "web has other files", "task-1", False),
+            ("up", "NOT updated in volume v: site", "task-1", True),
+            ("up", "NOT updated in volume v: other\nsite", "task-1", False),
+        ],
+    )
+    def test_a_row_covers_only_its_commands_kinds_and_words(self, verb, output, ours, passes):
+        assert (kinds(Outcome(verb, output, web(site="git-2"), web(site=ours))) == []) == passes
+
+    def test_a_difference_that_was_named_passes_until_it_changes(self):
+        judging = Judge(read_table(TABLE))
+        judging.accept(Outcome("up", "NOT updated in v: site", web(site="git-2"), web(site="task-1")))
+
+        assert kinds(Outcome("up", "", web(site="git-2"), web(site="task-1")), judging) == []
+        assert kinds(Outcome("up", "", web(site="git-3"), web(site="task-1")), judging) == ["kept files"]
+
+    def test_outdated_files_must_be_named_again_or_be_brought(self):
+        judging, views = Judge(read_table(TABLE)), (web(site="git-2"), web(site="git-1"))
+        judging.accept(Outcome("restart", "web has other files", *views))
+
+        assert kinds(Outcome("up", "", *views), judging) == ["project files"]
+
+    def test_a_pull_excuses_only_services_that_the_command_leaves_alone(self):
+        old, new = web(site="git-1"), web(site="git-2")
+        seen = {(COMMAND, "./conf/site"): "git-1"}
+
+        assert kinds(Outcome("ps", "", new, old, old, pulled={"site"})) == []
+        assert kinds(Outcome("ps", "", new, old, old, pulled={"other"})) != []
+        assert kinds(Outcome("ps", "", new, web(), old, pulled={"site"})) != []
+        assert kinds(Outcome("ps", "", web(site="task-2"), old, old, pulled={"site"})) != []
+        assert kinds(Outcome("start", "", new, old, old, started={"web"}, pulled={"site"})) != []
+        assert kinds(Outcome("exec", "", dict.fromkeys(seen, "git-2"), seen, seen, pulled={"site"})) != []
+
+    @pytest.mark.parametrize("row", ["| `up` | anything | | `two words` |", "| `up` | image | | `...` |"])
+    def test_a_row_that_would_excuse_anything_is_refused(self, row):
+        with pytest.raises(ValueError, match="this row needs"):
+            read_table(row)
+
+    def test_every_row_of_the_manual_is_read(self):
+        text = judge.TABLE.read_text()
+        rows = read_table(text)
+
+        assert len(rows) == len(re.findall(r"^\| ", text, re.MULTILINE)) - 1
+        assert set().union(*(row.commands for row in rows)) <= COMMANDS
+
+
+class TestShrink:
+    def test_only_the_steps_that_the_failure_needs_stay(self):
+        needed = [("service", "web"), ("write", "a", "git-1"), ("clone",), ("compose", "run", "web")]
+        steps = [needed[0], ("service", "db"), ("image", "db", "2"), UP, needed[1], UP, UP, *needed[2:]]
+
+        assert shrink(steps, lambda rest: set(needed) <= set(rest), seconds=60) == needed
+
+    def test_nothing_is_tried_when_the_time_is_over(self):
+        steps = generate(1, 12)
+
+        assert shrink(steps, pytest.fail, seconds=-1) == steps
+
+
+def test_a_pull_keeps_the_servers_data_and_inodes_and_a_clone_lacks_ignored_files(tmp_path):
+    checkouts = Checkouts(tmp_path, "shop")
+    files = {".gitignore": "*.local\n.env\n", "conf": "git-1", "old.local": "local-1", ".env": "local-2"}
+    checkouts.commit(files)
+    checkouts.pull()
+    (checkouts.server / "conf").write_text("task-1")
+
+    with (checkouts.server / "conf").open() as mounted:
+        checkouts.clone()
+        checkouts.commit(files | {"conf": "git-2"})
+        checkouts.pull()
+
+        assert mounted.read() == "git-2"
+    assert {path.name for path in checkouts.server.iterdir()} == {".git", *files}
+    assert {path.name for path in checkouts.laptop.iterdir()} == {".git", *files} - {"old.local"}
