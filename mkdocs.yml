@@ -75,9 +75,12 @@ nav:
       - reference/services.md
       - reference/compose.md
       - reference/routes.md
+      - reference/certificates.md
       - reference/network.md
       - reference/volumes.md
+      - reference/backups.md
       - reference/nodes.md
+      - reference/ssh.md
       - reference/events.md
       - reference/metrics.md
       - reference/ports.md
