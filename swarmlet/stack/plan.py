@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.updatestate import PAUSED
 from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.holds import keep_holds, pass_holds_on, saved_holds
 from swarmlet.control.validation.network_spec import differences
@@ -169,7 +170,7 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
 
 def is_paused(service: pb.Service) -> bool:
     """Whether an update without changes would resume its rollout."""
-    return service.update_status.state in (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
+    return service.update_status.state in PAUSED
 
 
 def keep_scale(mode: pb.ServiceMode, current: pb.ServiceMode) -> None:

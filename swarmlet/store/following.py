@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from swarmlet.api import pb
+from swarmlet.api.updatestate import PAUSED
 from swarmlet.registry.reference import followed_tag, have_same_registry
 from swarmlet.store.authors import controller, current_author
 from swarmlet.store.tables import Tables
@@ -21,7 +22,6 @@ ROLLED_BACK_MAX: Final = 20
 RETRY_DELAY: Final = timedelta(minutes=1)
 """After a failed check of a tag with a longer interval; doubled with each failure."""
 _ENDED = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
-_PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
 
@@ -58,7 +58,7 @@ def is_busy(service: pb.Service) -> bool:
     One that a broken image has paused does not hold up the next image, which probably mends it.
     """
     state = service.update_status.state
-    if state in _PAUSED:
+    if state in PAUSED:
         return _without_image(service.spec) != _without_image(service.previous_spec)
     return state not in _ENDED
 

@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.api.updatestate import UPDATING
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
@@ -32,7 +33,6 @@ from swarmlet.util.quantities import format_size
 
 SPARE_BYTES = 16 << 20
 """What the target's disk must have left after the move."""
-_UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 
 async def move_volume(
@@ -195,7 +195,7 @@ def _refusal_reason(
         return "has a one-off task that uses it now; wait until that is done" if is_desired(task) else ""
     is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
     # An update that has only just been stored has no status yet.
-    if service.update_status.state in _UPDATING or (
+    if service.update_status.state in UPDATING or (
         is_outdated and is_desired(task) and not service.update_status.state
     ):
         return "is being updated; wait until that is done"

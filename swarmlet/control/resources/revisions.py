@@ -9,6 +9,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.api.updatestate import ROLLED_BACK
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.revision_changes import is_same_revision, scale_like
@@ -19,11 +20,6 @@ from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
 
 DEPLOYMENT_BYTES_MAX: Final = 16 << 10
-_ROLLED_BACK: Final = (
-    pb.UPDATE_STATE_ROLLBACK_STARTED,
-    pb.UPDATE_STATE_ROLLBACK_PAUSED,
-    pb.UPDATE_STATE_ROLLBACK_COMPLETED,
-)
 
 
 class Revisions(ControlBase):
@@ -181,7 +177,7 @@ def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevi
         for number, spec in enumerate([service.previous_spec] * has_previous + [service.spec], start=1)
     ]
     status, newest = service.update_status, revisions[-1]
-    newest.is_rollback = status.state in _ROLLED_BACK
+    newest.is_rollback = status.state in ROLLED_BACK
     newest.created_at.CopyFrom(status.started_at if status.HasField("started_at") else service.updated_at)
     if service.spec_version.index <= 1 + service.HasField("previous_spec"):
         # No spec was lost.

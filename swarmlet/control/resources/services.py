@@ -17,6 +17,7 @@ from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, schedule_of
 from swarmlet.api.modes import is_job
+from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name
@@ -68,9 +69,7 @@ ROLLBACK_PREVIOUS = "previous"
 ROLLBACK_REVISION = "revision"
 _CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
 _FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
-_PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 _NOT_DONE = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_UPDATING)
-_ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 
 class Services(ControlBase):
@@ -308,7 +307,7 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
     changed = deepcopy(current)
     is_changed = spec != current.spec
     goes_on = (
-        current.update_status.state in _ROLLING
+        current.update_status.state in UPDATING
         and spec.task_template == current.spec.task_template
         and spec.endpoint_spec == current.spec.endpoint_spec
         and spec.pre_start.steps == current.spec.pre_start.steps
@@ -316,7 +315,7 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
     )
     # Scaling neither runs a failed pre_start again, nor resumes failed canaries.
     goes_on |= is_held_back(current) and _differ_in_mode_alone(spec, current.spec)
-    if not goes_on and (is_changed or current.update_status.state in _PAUSED):
+    if not goes_on and (is_changed or current.update_status.state in PAUSED):
         # The rollout of the change writes a new one.
         changed.ClearField("update_status")
     if is_changed:

@@ -11,6 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
+from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
@@ -28,9 +29,6 @@ SETTLE = timedelta(seconds=2)
 
 Whatever cannot run (a wrong argument, a variable that is missing) ends within its first second or two.
 """
-
-UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
-PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 class PlanContext:

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import BACKUP_SERVICE, has_completed, is_desired_up, is_terminal
-from swarmlet.manager.orchestrator.context import UPDATING
+from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.store.store import Transaction

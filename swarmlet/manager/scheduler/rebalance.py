@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_running
-from swarmlet.manager.orchestrator.context import PAUSED, UPDATING
+from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.filters import Pipeline

@@ -25,6 +25,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.rules.convergence.slot_tasks import (
     Key,
@@ -54,12 +55,6 @@ REQUEUE_SECONDS = 1.0
 SLOW_SECONDS = 10.0
 
 ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
-_PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
-_ROLLED_BACK = (
-    pb.UPDATE_STATE_ROLLBACK_STARTED,
-    pb.UPDATE_STATE_ROLLBACK_COMPLETED,
-    pb.UPDATE_STATE_ROLLBACK_PAUSED,
-)
 
 Nodes = Callable[[], Mapping[str, pb.Node]]
 
@@ -304,9 +299,9 @@ class Convergence:
         status = service.update_status
         self._has_rolled |= status.state in ROLLING and service.gate.stage != pb.ROLLOUT_STAGE_PRE_START
         was_rolled_back = (
-            status.state in _ROLLED_BACK and service.spec_version.index > self._change.spec_version.index
+            status.state in ROLLED_BACK and service.spec_version.index > self._change.spec_version.index
         )
-        if was_rolled_back or status.state in _PAUSED:
+        if was_rolled_back or status.state in PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
             raise NotConverged(f"{self._cause}{_ending(status)}{self._gate_remedy(service)}")

@@ -139,15 +139,15 @@ def move(
 
 def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout | None, quiet: bool) -> None:
     """Waits until the services of a volume that was moved or restored run again."""
+    from swarmlet.api.updatestate import PAUSED
     from swarmlet.cli.wait.progress import wait_for_services
 
-    paused = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
     services = [
         service
         for service in client.find(pb.Service)
         if service.id in ids
         and not service.HasField("job_status")
-        and service.update_status.state not in paused
+        and service.update_status.state not in PAUSED
     ]
     wait_for_services(client, services, timeout=timeout, quiet=quiet)
 

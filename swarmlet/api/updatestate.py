@@ -1,0 +1,16 @@
+"""The groups into which the states of a service's update fall."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLLBACK_STARTED)
+"""An update or a rollback is under way, or waits behind its canaries."""
+PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
+"""An update or a rollback has failed, and waits for a user."""
+ROLLED_BACK = (
+    pb.UPDATE_STATE_ROLLBACK_STARTED,
+    pb.UPDATE_STATE_ROLLBACK_PAUSED,
+    pb.UPDATE_STATE_ROLLBACK_COMPLETED,
+)
+"""The last change was a rollback, however far it has got."""
