@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from swarmlet.api import pb
@@ -61,6 +62,24 @@ def storages(spec: pb.TaskSpec) -> list[Storage]:
     """
     mounts = (*local_mounts(spec), *_path_mounts(spec))
     return [Storage.of(mount) for mount in mounts if not (mount.read_only or is_folder(mount))]
+
+
+def mounts_by_target(spec: pb.TaskSpec) -> dict[str, Storage]:
+    """What the spec mounts at each target, also read-only. Volumes without a name are left out."""
+    mounts = map(Storage.of, spec.container_spec.mounts)
+    return {each.target: each for each in mounts if each.source or each.type != pb.MOUNT_TYPE_VOLUME}
+
+
+def finds_data(mounts: Mapping[str, Storage], source: str, target: str) -> bool:
+    """Whether a program with these mounts still finds the data of `source`, which it has had at `target`."""
+    if target in mounts:
+        return mounts[target].source == source
+    old = PurePosixPath(target)
+    new_targets = [PurePosixPath(each.target) for each in mounts.values() if each.source == source]
+    # If the mount has moved a level up or down, the program finds other files at its old path. If it has
+    # moved somewhere else altogether, the user must have given the program that new path.
+    is_shifted = any(new in old.parents or old in new.parents for new in new_targets)
+    return bool(new_targets) and not is_shifted
 
 
 def name_for(task: pb.Task, storage: Storage) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -64,8 +64,18 @@ def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
     return next((mark for mark in node.description.volumes.superseded if mark.name == name), None)
 
 
-def reported_folder(node: pb.Node, name: str) -> pb.ProjectFolder | None:
-    return next((folder for folder in node.description.volumes.folders if folder.name == name), None)
+def unwritten_folders(inventories: Iterable[pb.VolumeInventory]) -> set[str]:
+    """Returns the project folders that hold nothing but the project's files on all of these nodes.
+
+    A node that has a volume of that name, and does not report it as an unwritten folder, may have data in it.
+    """
+    unwritten: set[str] = set()
+    with_data: set[str] = set()
+    for inventory in inventories:
+        unwritten_here = {folder.name for folder in inventory.folders if not folder.is_written}
+        unwritten |= unwritten_here
+        with_data |= set(inventory.names) - unwritten_here
+    return unwritten - with_data
 
 
 def describe_mark(mark: pb.VolumeMark) -> str:

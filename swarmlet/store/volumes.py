@@ -17,8 +17,8 @@ from swarmlet.rules.volumes import (
     has_mounts,
     is_moving,
     is_path,
-    reported_folder,
     reported_mark,
+    unwritten_folders,
     volume_argument,
     volume_keys,
 )
@@ -103,12 +103,11 @@ def has_replicas(view: Tables, task: pb.Task) -> bool:
 def is_unwritten(view: Tables, name: str, node_id: str = "") -> bool:
     """Whether the volume is a project's folder that holds nothing but the project's files, so no data.
 
-    That is what the node has last reported of its copy; without a node, what all have of theirs.
+    That is what the node has last reported; without a node, what all nodes that have the volume report.
     False for every other volume, and for one that no node has.
     """
     nodes = [node for node in view.nodes.find("volume", name) if node_id in ("", node.id)]
-    folders = [reported_folder(node, name) for node in nodes]
-    return bool(folders) and all(folder is not None and not folder.is_written for folder in folders)
+    return name in unwritten_folders(node.description.volumes for node in nodes)
 
 
 def written_copies(view: Tables, name: str) -> list[pb.Node]:

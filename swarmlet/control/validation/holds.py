@@ -1,7 +1,12 @@
 """Refuses a spec from an old Compose file that undoes what holds an imported service with its data.
 
-The import records that in labels. A file lacks them, whereas `service update` keeps them and is free.
-So does `compose up`: unlike Docker's `stack deploy`, it refuses whatever `manager.losses` finds.
+An import from Docker adds constraints, mounts and a pin to a service, and records that in labels: its *hold*.
+The user's Compose file has none of this, so the next `stack deploy` would start the service without its data.
+A spec that lacks the labels comes from such a file, and is checked here. `service update` keeps the labels,
+and may change anything. `compose up` passes them on, because it refuses whatever `manager.losses` finds.
+
+Docker's own client only prints what `manager.losses` finds, after the change. So this check refuses in the
+transaction itself. Both ask `rules.storage.finds_data` whether a mount was dropped.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.constraints import parse_constraints
-from swarmlet.rules.storage import storages
+from swarmlet.rules.storage import finds_data, mounts_by_target, storages
 from swarmlet.store.store import Transaction
 from swarmlet.store.volumes import ignores_claims
 
@@ -119,23 +124,44 @@ def _docker_ids(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[
 
 
 def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str]:
-    old, new = current.task_template, requested.task_template
-    if HOLD_LABEL not in current.labels or HOLD_LABEL in requested.labels or ignores_claims(new.placement):
+    """Yields an edit of the file for each part of the hold that it lacks."""
+    old = current.task_template
+    new = requested.task_template
+    lacks_hold = HOLD_LABEL in current.labels and HOLD_LABEL not in requested.labels
+    # With `pin_volumes: false`, the file says that the data does not matter.
+    if not lacks_hold or ignores_claims(new.placement):
         return
-    held, kept = current.labels[HOLD_LABEL].split(","), parse_constraints(new.placement.constraints)
+    held = current.labels[HOLD_LABEL].split(",")
+    yield from _dropped_constraints(old, new, held)
+    yield from _dropped_mounts(current, requested)
+    is_pin_dropped = old.placement.pin_volumes and not new.placement.pin_volumes
+    if PIN in held and is_pin_dropped:
+        yield f'add "{PIN}" below x-swarmlet, which keeps it with its data'
+
+
+def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, held: list[str]) -> Iterator[str]:
+    kept = parse_constraints(new.placement.constraints)
     needed = [*parse_constraints([each for each in held if each not in ("", PIN)])]
     if any(each.is_path for each in storages(old)):
-        # The user may have moved the path since the import.
+        # The user may have moved the path since the import, so the present hostname counts too.
         needed += (c for c in parse_constraints(old.placement.constraints) if c.key == "node.hostname")
-    for each in (each for each in old.placement.constraints if parse_constraints([each])[0] not in kept):
-        if each.startswith(WAITS_FOR):
-            yield f"first move {each.removeprefix(WAITS_FOR)}, which has its data"
-        elif parse_constraints([each])[0] in needed:
-            yield f"add the constraint {each}, which keeps it with its data"
-    for lost in (each for each in storages(old) if each not in storages(new)):
-        prefix = f"{current.labels.get(STACK_LABEL) or requested.labels.get(STACK_LABEL)}_"
-        is_named = lost.is_path or lost.source.startswith(prefix)
-        declared = "" if is_named else ', and declare that volume with "external: true"'
-        yield f"mount {lost} at {lost.target}, which has its data{declared}"
-    if PIN in held and old.placement.pin_volumes and not new.placement.pin_volumes:
-        yield f'add "{PIN}" below x-swarmlet, which keeps it with its data'
+    for text in old.placement.constraints:
+        constraint = parse_constraints([text])[0]
+        if constraint in kept:
+            continue
+        if text.startswith(WAITS_FOR):
+            yield f"first move {text.removeprefix(WAITS_FOR)}, which has its data"
+        elif constraint in needed:
+            yield f"add the constraint {text}, which keeps it with its data"
+
+
+def _dropped_mounts(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str]:
+    mounts = mounts_by_target(requested.task_template)
+    stack = current.labels.get(STACK_LABEL) or requested.labels.get(STACK_LABEL)
+    for storage in storages(current.task_template):
+        if finds_data(mounts, storage.source, storage.target):
+            continue
+        # A stack puts its name before those of its volumes, unless they are external.
+        needs_external = not storage.is_path and not storage.source.startswith(f"{stack}_")
+        declared = ', and declare that volume with "external: true"' if needs_external else ""
+        yield f"mount {storage} at {storage.target}, which has its data{declared}"

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL
@@ -24,7 +23,7 @@ from swarmlet.manager.scheduler.filters import VOLUME, Pipeline
 from swarmlet.manager.scheduler.trial import model_task
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names, writable_copies
-from swarmlet.rules.storage import Storage, claimable_names, is_shared, name_for
+from swarmlet.rules.storage import Storage, claimable_names, finds_data, is_shared, mounts_by_target, name_for
 from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path, volume_argument
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
 from swarmlet.store.volumes import ignores_claims, way_off_node
@@ -68,7 +67,7 @@ class _Comparison:
         is_scaled_away = successor is None and self.spec.mode.HasField("replicated")
         mounts = self._mounts(task)
         for data in slot.data:
-            if _is_mounted(data, mounts):
+            if finds_data(mounts, data.name, data.target):
                 yield from () if self.is_cache else self._of_node(slot, data, successor)
             elif data.is_unnamed and data.target not in mounts and not self.is_renamed:
                 yield from () if self.is_cache else self._of_unnamed(data, successor)
@@ -194,12 +193,13 @@ class _Comparison:
 
     def _mounts(self, task: pb.Task) -> dict[str, Storage]:
         """What the task has at each target, with the names that it has on its node."""
-        found = {}
-        for storage in map(Storage.of, task.spec.container_spec.mounts):
-            if storage.source or storage.type != pb.MOUNT_TYPE_VOLUME:
-                found[storage.target] = storage._replace(source=name_for(task, storage))
-        for volume in inherited_by(self.trial.view, task) if keeps_unnamed(self.trial.view, task) else ():
-            found[volume.target] = Storage(pb.MOUNT_TYPE_VOLUME, volume.name, volume.target)
+        found = {
+            target: storage._replace(source=name_for(task, storage))
+            for target, storage in mounts_by_target(task.spec).items()
+        }
+        if keeps_unnamed(self.trial.view, task):
+            for volume in inherited_by(self.trial.view, task):
+                found[volume.target] = Storage(pb.MOUNT_TYPE_VOLUME, volume.name, volume.target)
         return found
 
     def _of_other_mount(
@@ -349,13 +349,3 @@ class _Comparison:
 def _node_of(task: pb.Task) -> str:
     """The node that the scheduler has given the task; empty if it has none."""
     return task.node_id if task.status.state == pb.TASK_STATE_ASSIGNED else ""
-
-
-def _is_mounted(data: Data, mounts: dict[str, Storage]) -> bool:
-    """Whether a program with these mounts finds the data."""
-    if data.target in mounts:
-        return mounts[data.target].source == data.name
-    targets = [PurePosixPath(each.target) for each in mounts.values() if each.source == data.name]
-    # A level up or down, the program finds other files at its path. Elsewhere it must have a new path.
-    path = PurePosixPath(data.target)
-    return bool(targets) and not any(target in path.parents or path in target.parents for target in targets)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import UTC, datetime
-from itertools import chain
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL, START_SECONDS, WARNING, Health, Problem
@@ -17,7 +16,6 @@ from swarmlet.rules.backups.coverage import (
     describe_paths,
     saved_volumes,
     unsaved_paths,
-    without_data,
 )
 from swarmlet.rules.backups.jobs import (
     CHECK,
@@ -29,7 +27,7 @@ from swarmlet.rules.backups.jobs import (
     rehearsal_job,
     service_job,
 )
-from swarmlet.rules.volumes import describe_volumes
+from swarmlet.rules.volumes import describe_volumes, unwritten_folders
 
 
 class BackupProblems:
@@ -39,7 +37,7 @@ class BackupProblems:
         """By service id: its name, the volumes that need a backup, and those that it saves."""
         self._paths: dict[str, tuple[str, list[str]]] = {}
         """By service id: its name, and the paths of the node that need a backup."""
-        self._folders: dict[str, list[pb.ProjectFolder]] = {}
+        self._inventories: dict[str, pb.VolumeInventory] = {}
         """By node id."""
         self._is_paused = False
 
@@ -51,9 +49,9 @@ class BackupProblems:
             self._jobs.update((job.key, deepcopy(job)) for job in backup_jobs(event.object.cluster, ()))
         elif event.object.HasField("node"):
             node = event.object.node
-            self._folders.pop(node.id, None)
-            if event.kind != pb.CHANGE_KIND_DELETE and node.description.volumes.folders:
-                self._folders[node.id] = list(map(deepcopy, node.description.volumes.folders))
+            self._inventories.pop(node.id, None)
+            if event.kind != pb.CHANGE_KIND_DELETE and node.description.volumes.names:
+                self._inventories[node.id] = deepcopy(node.description.volumes)
         elif event.object.HasField("service"):
             service = event.object.service
             exists = event.kind != pb.CHANGE_KIND_DELETE
@@ -77,7 +75,7 @@ class BackupProblems:
         # Only in a swarm with a repository: others may be backed up in another way.
         if STATE in self._jobs:
             saved = {name for _, _, names in self._volumes.values() for name in names}
-            saved |= without_data(chain.from_iterable(self._folders.values()))
+            saved |= unwritten_folders(self._inventories.values())
             for service_id, (name, needed, _) in self._volumes.items():
                 if unsaved := needed - saved:
                     title, reason = (

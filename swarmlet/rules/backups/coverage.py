@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.rules.backups.databases import dump_command
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.storage import storages
-from swarmlet.rules.volumes import describe_volumes, local_mounts, volume_names
+from swarmlet.rules.volumes import describe_volumes, local_mounts, unwritten_folders, volume_names
 from swarmlet.util.plurals import plural
 
 NO_BACKUP_LABEL = "swarmlet.no-backup"
@@ -39,7 +39,7 @@ def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
 
 
 def data_volumes(service: pb.Service) -> set[str]:
-    """Returns the names of the service's volumes that need a backup, unless they are `without_data`."""
+    """Returns the names of the service's volumes that need a backup, unless they are `unwritten_folders`."""
     mounts = local_mounts(service.spec.task_template)
     return _names(service, [m for m in mounts if not m.read_only and needs_backup(service.spec, m.target)])
 
@@ -57,12 +57,6 @@ def describe_paths(paths: Collection[str]) -> str:
     return f"the node's {plural(len(paths), 'path')} {', '.join(paths)}"
 
 
-def without_data(folders: Iterable[pb.ProjectFolder]) -> set[str]:
-    """Returns the project folders to which no task has written, given the copies of all nodes."""
-    copies = list(folders)
-    return {each.name for each in copies} - {each.name for each in copies if each.is_written}
-
-
 def saved_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the volumes that the service's backup saves. A dump is of its first replica."""
     mounts = local_mounts(service.spec.task_template) if service.spec.HasField("backup") else []
@@ -78,18 +72,21 @@ def added_volumes(service: pb.Service) -> list[str]:
 
 
 def unsaved_volumes(
-    services: Iterable[pb.Service], copies: Iterable[pb.Volume], nodes: Iterable[pb.Node]
+    services: Iterable[pb.Service], volumes: Iterable[pb.Volume], nodes: Iterable[pb.Node]
 ) -> dict[str, list[str]]:
-    """Returns the volumes that need a backup and have none, by service. `copies` adds the unnamed ones."""
+    """Returns the volumes that need a backup and have none, by service. `volumes` adds the unnamed ones."""
     by_name = {service.spec.name: service for service in services}
+    # A volume that several services mount needs the backup of only one of them.
     saved = {name for service in by_name.values() for name in saved_volumes(service)}
-    saved |= without_data(folder for node in nodes for folder in node.description.volumes.folders)
-    unsaved = {name: data_volumes(service) - saved for name, service in by_name.items()}
-    for copy in copies:
-        spec = by_name.get(copy.unnamed.service, pb.Service()).spec
-        is_kept = spec.name and copy.HasField("claim") and needs_backup(spec, copy.unnamed.target)
-        if is_kept and not spec.HasField("backup"):
-            unsaved[spec.name].add(copy.name)
+    unwritten = unwritten_folders(node.description.volumes for node in nodes)
+    unsaved = {name: data_volumes(service) - saved - unwritten for name, service in by_name.items()}
+    # No spec lists a volume without a name. It counts as data once it is claimed for a service's slot.
+    for volume in volumes:
+        spec = by_name.get(volume.unnamed.service, pb.Service()).spec
+        is_claimed_for_service = bool(spec.name) and volume.HasField("claim")
+        is_data = is_claimed_for_service and needs_backup(spec, volume.unnamed.target)
+        if is_data and not spec.HasField("backup"):
+            unsaved[spec.name].add(volume.name)
     return {service: sorted(names) for service, names in sorted(unsaved.items()) if names}
 
 

@@ -481,6 +481,18 @@ def test_a_project_s_folder_needs_a_backup_once_a_task_has_written_to_it():
     assert unsaved_volumes([service], [], [node]) == {"db": ["data"]}
 
 
+def test_an_unwritten_folder_does_not_hide_a_volume_of_its_name_on_another_node():
+    service = a_database()
+    service.spec.ClearField("backup")
+    cluster = a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
+    nodes = [a_host("one", "data"), a_host("two", "data")]
+    # The second node reports only so many folders, and nothing about this one.
+    nodes[0].description.volumes.folders.add(name="data")
+
+    assert unsaved_volumes([service], [], nodes) == {"db": ["data"]}
+    assert problems(cluster, service, *nodes) == [("warning", "db has data without a backup")]
+
+
 def test_service_that_is_stopped_for_its_backup_is_no_problem_until_the_deadline():
     service = a_database(stop=True)
     service.backup_status.stopped_until.FromDatetime(NOW + timedelta(hours=2))
