@@ -13,6 +13,8 @@ from swarmlet.api.pb import TaskState
 
 MISPLACED = "assigned node no longer meets constraints"
 """The error of a task that is stopped for this reason, as in Docker."""
+UNDEPLOYED_PREFIX = "swarmlet-run-"
+"""Begins the service id of a one-off task whose service is not deployed."""
 BACKUP_SERVICE = "swarmlet-backup"
 """The service id and name of the one-off tasks that run restic. There is no such service."""
 PERIOD_NS_MIN = 60 * 10**9
@@ -94,3 +96,8 @@ def place_of(task: pb.Task) -> str:
     if task.one_off:
         return "run" if task.one_off == pb.ONE_OFF_RUN else "pre_start"
     return str(task.slot or task.node_id)
+
+
+def needs_no_service(service_id: str) -> bool:
+    """Whether the id is that of one-off tasks which run although the store has no such service."""
+    return service_id == BACKUP_SERVICE or service_id.startswith(UNDEPLOYED_PREFIX)

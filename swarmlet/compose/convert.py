@@ -112,7 +112,20 @@ def _check_image(project: Project, name: str) -> None:
 
 def _service(project: Project, name: str, *, must_complete: bool) -> pb.ServiceSpec:
     found = ServiceConverter(project, name, must_complete=must_complete).spec()
-    return _read(project, ("services", name), pb.ServiceSpec, found)
+    spec = _read(project, ("services", name), pb.ServiceSpec, found)
+    if must_complete:
+        drop_inherited_check(spec)
+    return spec
+
+
+def drop_inherited_check(spec: pb.ServiceSpec) -> None:
+    """Turns off the image's health check, unless the file has set or tuned one.
+
+    For a service that runs to completion: the check is meant for the image's server, and would end it.
+    """
+    container = spec.task_template.container_spec
+    if not container.HasField("healthcheck"):
+        container.healthcheck.test.append("NONE")
 
 
 def _read(project: Project, path: KeyPath, kind: type[M], found: Mapping[str, Any]) -> M:

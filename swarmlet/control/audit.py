@@ -272,9 +272,12 @@ def _exec_event(view: Tables, task: pb.Task, program: str) -> pb.Event:
 def _run_event(view: Tables, request: pb.RunTaskRequest) -> pb.Event:
     """Returns the audit event of `service run`.
 
-    Recorded with the creation of its task, so the service exists.
+    Recorded with the creation of its task, so the service exists, unless the request has a spec.
     """
-    service = find_named(view.services, request.reference.partition(".")[0])
+    if request.HasField("service_spec"):
+        service = view.services.by_name(request.service_spec.name) or pb.Service(spec=request.service_spec)
+    else:
+        service = find_named(view.services, request.reference.partition(".")[0])
     event = pb.Event(
         type="service", action="run", actor_id=service.id, attributes={"name": service.spec.name}
     )

@@ -14,6 +14,10 @@ from swarmlet.util.task_set import first_of
 HOST_SHUTDOWN = "stopped when its node was shut down"
 OUT_OF_MEMORY = "killed because it ran out of memory"
 _HEALTH_OUTPUT_LENGTH_MAX = 500
+_INHERITED_CHECK = (
+    "(the health check is the image's: if it does not suit this service, "
+    "turn it off with healthcheck: {disable: true}, or --no-healthcheck)"
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -87,7 +91,9 @@ class Controller:
         )
         output = _one_line(await self._health_output())
         await self.shutdown()
-        raise TaskFailed(f"task: unhealthy: {output}" if output else "task: unhealthy", life.exit_code)
+        is_inherited = not self._task.spec.container_spec.healthcheck.test
+        reason = f"{output} {_INHERITED_CHECK}".lstrip() if is_inherited else output
+        raise TaskFailed(f"task: unhealthy: {reason}" if reason else "task: unhealthy", life.exit_code)
 
 
 def exit_message(exit_code: int, cause: str = "") -> str:

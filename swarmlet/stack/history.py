@@ -72,11 +72,7 @@ async def plan_specs(
     """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError."""
     roles = {each: h.role for each, h in histories.items() if h.role.stack == name}
     by_key = {roles[s.name].key if s.name in roles else histories[s.name].service.id: s for s in specs}
-    needs = {role.key: set(role.needs) for role in roles.values()}
-    for between, further in needs.items():
-        # A service that stays as it is still orders those before and after it.
-        for direct in needs.values():
-            direct |= further if between in direct else set()
+    needs = _all_needs(roles.values())
     order = {(key, need) for key in by_key for need in needs.get(key, ()) if need in by_key.keys() - {key}}
     order = {(need, key) for key, need in order} if reverse else order
     stack = replace(
@@ -89,6 +85,25 @@ async def plan_specs(
     plan = make_plan(stack, state)
     exact = [replace(c, spec=by_key[c.key], kept_versions=versions_of(by_key[c.key])) for c in plan.services]
     return replace(plan, services=exact, warnings=(), is_deployment=False), state
+
+
+def needed_services(histories: Histories, stack: str) -> dict[str, set[str]]:
+    """By name, the services of the stack that each one depends on, directly or not."""
+    roles = {name: history.role for name, history in histories.items() if history.role.stack == stack}
+    names = {role.key: name for name, role in roles.items()}
+    needs = _all_needs(roles.values())
+    return {
+        name: {names[need] for need in needs[key] if need in names} - {name} for key, name in names.items()
+    }
+
+
+def _all_needs(roles: Iterable[pb.Deployment]) -> dict[str, set[str]]:
+    needs = {role.key: set(role.needs) for role in roles}
+    for between, further in needs.items():
+        # A service that stays as it is still orders those before and after it.
+        for direct in needs.values():
+            direct |= further if between in direct else set()
+    return needs
 
 
 def is_by_hand(entry: HistoryEntry) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from swarmlet.api import pb
@@ -86,6 +87,7 @@ async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool
             if specs[-1] is not spec:
                 continue
             numbers[name] = number
+            problems += _missing_services(stack, histories, target, spec, removed)
             if service.spec.pre_start.steps:
                 notes.append(f"what the pre_start steps of service {name} did to data stays")
             later = [e.summary for e in entries if e.revision.number > number and is_by_hand(e)]
@@ -101,6 +103,40 @@ async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool
     plan, state = await plan_specs(cluster, stack, histories, specs)
     changes = [replace(each, revision=numbers.get(each.spec.name, 0)) for each in plan.services]
     return replace(plan, services=changes, warnings=[head, *notes]), state
+
+
+def _missing_services(
+    stack: str, histories: Histories, target: pb.ServiceRevision, spec: pb.ServiceSpec, removed: Iterable[str]
+) -> Iterator[str]:
+    """Yields a refusal for each removed service that `spec`, the target's, needs, unlike the present one.
+
+    A service needs those that it depends on, and those that its variables or its command name as a host.
+    """
+    history = histories[spec.name]
+    deployed = [each.revision for each in history.entries if each.revision.deployment.key]
+    earlier = [each for each in deployed if each.number <= target.number]
+    needs_then, needs_now = (each[-1].deployment.needs if each else () for each in (earlier, deployed))
+    attachments = (n for each in histories.values() for n in each.service.spec.task_template.networks)
+    aliases = {alias for attachment in attachments for alias in attachment.aliases}
+    for name in removed:
+        key = name.removeprefix(f"{stack}_")
+        was_needed = key in needs_then or _names_host(spec, key, name)
+        is_needed = key in needs_now or _names_host(history.service.spec, key, name)
+        if was_needed and not is_needed and key not in aliases:
+            command = "compose up" if history.role.is_project else "stack deploy"
+            yield (
+                f"service {spec.name} would need {name}, which was removed and does not come back: check out "
+                f'the earlier files, and run "swarmlet {command}". To go back without {name}, run '
+                f'"swarmlet service rollback --to {target.number} {spec.name}"'
+            )
+
+
+def _names_host(spec: pb.ServiceSpec, *names: str) -> bool:
+    container = spec.task_template.container_spec
+    texts = [*(entry.partition("=")[2] for entry in container.env), *container.command, *container.args]
+    # Neither the scheme of a URL nor a part of a path, as in redis://cache/redis.
+    host = re.compile(rf"(?:^|(?<=//)|(?<=[\s=@,;]))(?:{'|'.join(map(re.escape, names))})(?![\w.-]|://)")
+    return any(map(host.search, texts))
 
 
 def _deployments(stack: str, histories: Histories) -> list[list[tuple[str, pb.ServiceRevision]]]:

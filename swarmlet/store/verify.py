@@ -124,7 +124,7 @@ def dangling_references(tables: Tables) -> Iterator[str]:
             continue
         if task.node_id and tables.nodes.get(task.node_id) is None:
             yield f"task {task.id} is on node {task.node_id}, which was removed"
-        if task.service_id == taskstate.BACKUP_SERVICE:
+        if taskstate.needs_no_service(task.service_id):
             continue
         if taskstate.is_to_run(task.desired_state) and tables.services.get(task.service_id) is None:
             yield f"task {task.id} should run for service {task.service_id}, which was removed"

@@ -3183,6 +3183,7 @@ class RunTaskRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     ACCEPTS_SECOND_WRITER_FIELD_NUMBER: _builtins.int
     READ_ONLY_DATA_FIELD_NUMBER: _builtins.int
+    SERVICE_SPEC_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """A service, or one of its slots as in ServiceLogsRequest."""
     node: _builtins.str
@@ -3201,6 +3202,12 @@ class RunTaskRequest(_message.Message):
     def entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Takes the place of the entrypoint; one empty word stands for none."""
 
+    @_builtins.property
+    def service_spec(self) -> _specs_pb2.ServiceSpec:
+        """The task has these settings in place of the service's, which stays as it is, and need not exist.
+        `reference` is then their name. From feature level 6 on.
+        """
+
     def __init__(
         self,
         *,
@@ -3211,10 +3218,11 @@ class RunTaskRequest(_message.Message):
         node: _builtins.str = ...,
         accepts_second_writer: _builtins.bool = ...,
         read_only_data: _builtins.bool = ...,
+        service_spec: _specs_pb2.ServiceSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "service_spec", b"service_spec", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_second_writer", b"accepts_second_writer", "entrypoint", b"entrypoint", "input", b"input", "node", b"node", "read_only_data", b"read_only_data", "reference", b"reference", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_second_writer", b"accepts_second_writer", "entrypoint", b"entrypoint", "input", b"input", "node", b"node", "read_only_data", b"read_only_data", "reference", b"reference", "service_spec", b"service_spec", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

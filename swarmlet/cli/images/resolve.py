@@ -57,11 +57,11 @@ def put_images(
     specs: Collection[pb.ServiceSpec],
     existing: Mapping[str, pb.Service],
     given: Mapping[str, Any],
-) -> None:
+) -> dict[str, PinnedImage]:
     """Puts the services' images, and the credentials for them, into their specs.
 
-    Looks up each image as --resolve-image says, and warns of images that could not be pinned. Raises
-    CliError if a service would stay on its old digest for want of a login.
+    Looks up each image as --resolve-image says, and warns of images that could not be pinned. Returns
+    what was found, by service. Raises CliError if a service would stay on its old digest for want of a login.
     """
     images = {spec.name: spec.labels[IMAGE_LABEL] for spec in specs}
     with_auth = given["with_registry_auth"]
@@ -83,6 +83,7 @@ def put_images(
     for spec in specs:
         (kept.get(spec.name) or lookups[spec.name].found).apply_to(spec.task_template)
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
+    return {name: lookup.found for name, lookup in lookups.items()}
 
 
 def list_images(client: Client) -> Sequence[pb.ListedImage]:

@@ -22,6 +22,10 @@ _OVERRIDES = tuple(
 )
 
 
+class NoFiles(ComposeError):
+    """No Compose file is named, and the folder has none."""
+
+
 @dataclass(frozen=True)
 class Options:
     """The flags of `compose`."""
@@ -118,7 +122,7 @@ def _default_files(start: Path) -> list[Path]:
         )
         if files:
             return [files[0], *overrides[:1]]
-    raise ComposeError(
+    raise NoFiles(
         f"no configuration file provided: no compose.yaml in {start} or above it. Name one with --file"
     )
 

@@ -114,9 +114,9 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     if "restart_policy" not in deploy:
         if service.get("restart") in ("no", "false"):
             deploy["restart_policy"] = {"condition": "none"}
-        elif "restart" not in service and not must_complete:
+        elif "restart" not in service:
             # A program that is done stays so, as in Compose; one that has lost its node must come back.
-            deploy["restart_policy"] = {"condition": "on-failure"}
+            deploy["restart_policy"] = {"condition": "none" if must_complete else "on-failure"}
     if service.get("cpu_quota", 0) > 0:
         cpus = service["cpu_quota"] / (service.get("cpu_period") or _CPU_PERIOD)
         deploy.setdefault("resources", {}).setdefault("limits", {}).setdefault("cpus", f"{cpus:.3f}")

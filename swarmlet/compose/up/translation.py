@@ -6,8 +6,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from swarmlet.api import pb
+from swarmlet.api.modes import is_job
 from swarmlet.compose.build import service_contexts
-from swarmlet.compose.convert import COMPLETED, HEALTHY, Stack, awaited_to_complete, convert
+from swarmlet.compose.convert import (
+    COMPLETED,
+    HEALTHY,
+    Stack,
+    awaited_to_complete,
+    convert,
+    drop_inherited_check,
+)
 from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
@@ -46,7 +55,8 @@ def translate(application: Application, deployed: Deployed) -> Translation:
     ignored = check_support(project)
     declared = dict(project.section("volumes"))
     mounts = Mounts(application, _mounts(application, project, declared), deployed)
-    completing = awaited_to_complete(services)
+    every = {**application.inactive, **services}
+    completing = awaited_to_complete(every)
     rewritten = {}
     for key in services:
         service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
@@ -65,11 +75,13 @@ def translate(application: Application, deployed: Deployed) -> Translation:
     for key, spec in stack.services.items():
         spec.name = service_name(name, key)
         complete_spec(project, key, spec, application.origin.directory)
+        if key in completing or _is_unwatched_one_shot(every, key, spec):
+            drop_inherited_check(spec)
     validate(project, stack)
     policies = {spec.name: services[key].get("pull_policy") for key, spec in stack.services.items()}
     stack = replace(
         stack,
-        completing=completing | awaited_to_complete(application.inactive),
+        completing=completing,
         inactive={service_name(name, key) for key in application.inactive},
         resolutions={
             service: "never" if policy == "never" else "always"
@@ -96,6 +108,14 @@ def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> 
             needed[key] = builds[key]
             left += service_contexts(builds[key]).values()
     return replace(stack, builds=needed, images=images)
+
+
+def _is_unwatched_one_shot(services: Mapping[str, Any], key: str, spec: pb.ServiceSpec) -> bool:
+    """Whether the service is a job or is never restarted, and nothing waits for it to be healthy."""
+    is_final = spec.task_template.restart_policy.condition == pb.RESTART_CONDITION_NONE
+    conditions = (each.get("depends_on", {}).get(key, {}).get("condition") for each in services.values())
+    is_watched = HEALTHY in conditions or spec.endpoint_spec.ports or spec.endpoint_spec.routes
+    return (is_final or is_job(spec.mode)) and not is_watched
 
 
 def _routes_with_options(service: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -12,17 +12,22 @@ import random
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
+from copy import deepcopy
 from datetime import datetime
 from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
-from swarmlet.api.ids import new_id
-from swarmlet.api.taskstate import is_occupying, is_terminal, is_to_run
+from swarmlet.api.features import DEPLOYMENTS_LEVEL, RUN_SPECS_LEVEL, require_feature
+from swarmlet.api.field_marks import require_features
+from swarmlet.api.ids import id_from, new_id
+from swarmlet.api.taskstate import UNDEPLOYED_PREFIX, is_occupying, is_terminal, is_to_run
 from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.references import find_named, find_node, find_slot
-from swarmlet.control.validation.privileges import check_privileges
+from swarmlet.control.resources.networks import resolve_networks
+from swarmlet.control.resources.services import check_references
+from swarmlet.control.validation.privileges import check_allowed, check_privileges
+from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.rules.privileges import requested_privileges
 from swarmlet.rules.storage import Storage, storages
 from swarmlet.rules.writers import rerun_refusal, rerun_warning
@@ -120,11 +125,16 @@ class Runs:
             self._call_ended.set()
 
     def _task(self, view: Tables, request: pb.RunTaskRequest, task_id: str, own_id: str) -> pb.Task:
-        service, replica = _find(view, request.reference)
+        has_own_spec = request.HasField("service_spec")
+        if has_own_spec:
+            service, replica = _with_spec(view, request.service_spec), None
+        else:
+            service, replica = _find(view, request.reference)
         task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, self._now())
         container, spec = task.spec.container_spec, request.spec
         has_command = bool(spec.command or request.entrypoint)
-        if not has_command and (refusal := rerun_refusal(service.spec)):
+        is_judged = has_own_spec and (request.read_only_data or request.accepts_second_writer)
+        if not (has_command or is_judged) and (refusal := rerun_refusal(service.spec)):
             raise FailedPrecondition(refusal)
         step = pb.PreStartStep(
             command=request.entrypoint,
@@ -204,6 +214,25 @@ class Runs:
                     await first_of(watcher.next(), self._call_ended.wait())
                     continue
                 await self._store.batch(partial(_remove, task_id) for task_id in abandoned)
+
+
+def _with_spec(view: Tables, requested: pb.ServiceSpec) -> pb.Service:
+    """The service as it would be with that spec, which is checked like a new one's. Nothing is stored."""
+    require_feature("a one-off task with settings of its own", RUN_SPECS_LEVEL, view.feature_level)
+    spec = deepcopy(requested)
+    fill_defaults(spec)
+    validate_service_spec(spec)
+    resolve_networks(view, spec)
+    check_references(view, spec)
+    check_allowed(view, spec)
+    require_features(spec, view.feature_level)
+    current = view.services.by_name(spec.name)
+    if current is None:
+        return pb.Service(id=UNDEPLOYED_PREFIX + id_from("service", spec.name), spec=spec)
+    container = spec.task_template.container_spec
+    # As in an update: reads hide the credentials, so a client cannot send them back.
+    container.pull_auth = container.pull_auth or current.spec.task_template.container_spec.pull_auth
+    return pb.Service(id=current.id, spec=spec, spec_version=current.spec_version)
 
 
 def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:

@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 from swarmlet.api import networks, pb
-from swarmlet.api.taskstate import is_desired_up, is_terminal
+from swarmlet.api.taskstate import is_desired_up, is_terminal, needs_no_service
 from swarmlet.manager.allocator import AllocationError, address_blocks, addresses, leases, lost_tasks
 from swarmlet.manager.allocator.ports import assigned_ports, has_ports
 from swarmlet.manager.allocator.requirements import (
@@ -181,7 +181,7 @@ def _keys_of_network(change: Change, network: pb.Network) -> Iterator[Key]:
 
 
 def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
-    service = view.services.get(service_id)
+    service = view.services.get(service_id) or _stand_in(service_id)
     if service is None:
         return []
     waiting = _new_tasks(view, service.id)
@@ -196,14 +196,19 @@ def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
     return [_allocate_service(service.id), *explained]
 
 
+def _stand_in(service_id: str) -> pb.Service | None:
+    """A service without ports and virtual IPs, for one-off tasks that have none."""
+    return pb.Service(id=service_id) if needs_no_service(service_id) else None
+
+
 def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime) -> list[Edit]:
     """Returns the edits that allocate the waiting tasks of one service.
 
-    Tasks of the same revision need the same networks.
+    Tasks of the same revision need the same networks, but a one-off task may have its own.
     """
-    by_revision: dict[int, list[pb.Task]] = {}
+    by_revision: dict[int | str, list[pb.Task]] = {}
     for task in waiting:
-        by_revision.setdefault(task.spec_version.index, []).append(task)
+        by_revision.setdefault(task.id if task.one_off else task.spec_version.index, []).append(task)
     edits: list[Edit] = []
     for tasks in by_revision.values():
         try:
@@ -240,6 +245,7 @@ def _users(view: Tables, network_id: str) -> Iterator[Key]:
     network = view.networks.get(network_id)
     yield "shares", network_id
     yield from (("service", service.id) for service in view.services.find("network", network_id))
+    yield from (("service", service_id) for service_id in view.tasks.index_keys("one_off"))
     if network is None or network.spec.ingress:
         yield from (("service", s.id) for s in view.services if networks.needs_ingress(s.spec.endpoint_spec))
         yield from (("node", node.id) for node in view.nodes)
@@ -344,10 +350,10 @@ def _allocate_service(tx: Transaction, service_id: str) -> None:
 @edit
 def _advance(tx: Transaction, task_id: str, now: datetime) -> None:
     task = tx.get(pb.Task, task_id)
-    service = tx.get(pb.Service, task.service_id) if task is not None else None
-    if task is None or service is None or task.status.state != pb.TASK_STATE_NEW:
+    if task is None or task.status.state != pb.TASK_STATE_NEW:
         return
-    if not is_allocated(tx.view, service):
+    service = tx.get(pb.Service, task.service_id) or _stand_in(task.service_id)
+    if service is None or not is_allocated(tx.view, service):
         return
     try:
         with tx.edit(task) as changed:

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import BACKUP_SERVICE, has_completed, is_desired_up, is_terminal
+from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, needs_no_service
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
@@ -106,7 +106,7 @@ def _plan_slots(view: Tables, slots: Iterable[SlotKey], now: datetime) -> Iterat
 
 def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
     service = view.services.get(tasks[0].service_id) if tasks else None
-    if tasks and tasks[0].service_id == BACKUP_SERVICE:
+    if tasks and needs_no_service(tasks[0].service_id):
         return [_forget(t.id) for t in tasks if t.desired_state == pb.TASK_STATE_REMOVE and _is_over(t)]
     if service is None:
         removable = (t for t in tasks if _is_over(t) or t.desired_state < pb.TASK_STATE_REMOVE)

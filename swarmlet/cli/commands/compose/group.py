@@ -8,13 +8,14 @@ import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.flags import accepted, pull_flag, registry_auth_flag, timeout_flag
 from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
 from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, change_flags, rollback_flags
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag
-from swarmlet.cli.framework.flags import filter_flag, format_flag, quiet_flag, task_flags
+from swarmlet.cli.framework.flags import filter_flag, format_flag, quiet_flag, task_flags, together
 from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import filters_of, stack_filter, warn
@@ -27,7 +28,7 @@ _LAZY = {
     "cp": Lazy(_TASKS, "cp", "Copy a file or folder from a service's first task, or into all its tasks"),
     "exec": Lazy(_TASKS, "exec_command", "Execute a command in a running task of a service"),
     "ls": Lazy("swarmlet.cli.commands.stack.group", "ls", "List stacks"),
-    "run": Lazy(_TASKS, "run", "Run a command in a one-off task of a service, as it is deployed"),
+    "run": Lazy(_TASKS, "run", "Run a command in a one-off task of a service, as the files have it"),
 }
 
 
@@ -52,11 +53,7 @@ def compose(**_: Any) -> None:
 @BoolFlag.option("--force-recreate", help="Replace the tasks even if nothing has changed")
 @BoolFlag.option("--no-deps", help="Leave out the services that the named ones depend on")
 @BoolFlag.option("--no-build", help="Push the local images as they are, without building them")
-@click.option(
-    "--pull",
-    type=Flag("string", Choice("pull policy", "always", "missing", "never")),
-    help='When to look up the newest image of a tag ("always", "missing", "never") (default "missing")',
-)
+@pull_flag
 @quiet_flag
 @BoolFlag.option("--remove-orphans", help="Remove services that the files no longer have")
 @click.option("--scale", multiple=True, metavar="SERVICE=NUM", help="Override the replicas of the files")
@@ -64,7 +61,7 @@ def compose(**_: Any) -> None:
     "--wait", hidden=True, help="Accepted as in Compose: the command waits unless --detach is given"
 )
 @wait_timeout_flag
-@BoolFlag.option("--with-registry-auth", help="Send registry authentication details to Swarm agents")
+@registry_auth_flag
 @click.pass_obj
 def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Deploy the project as a stack, with the meaning that Docker Compose gives its files
@@ -90,29 +87,35 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
     roll_back_stack(options.connect(), project.name(), given)
 
 
-@compose.command("down")
+@compose.command("down", **_SERVICES)
 @allow_flag
-@BoolFlag.option(
-    "--remove-orphans", hidden=True, help="Accepted as in Compose: all services of the project are removed"
-)
+@accepted("--remove-orphans")
+@timeout_flag
 @BoolFlag.option("-v", "--volumes", help="Also delete the project's volumes, after naming them and asking")
 @wait_timeout_flag
 @click.pass_obj
-def down(options: GlobalOptions, /, **given: Any) -> None:
-    """Remove the project's stack, and keep its volumes"""
+def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
+    """Remove the project's stack, or some of its services, and keep the volumes"""
     from swarmlet.cli.commands.compose.lifecycle import take_down
 
-    take_down(options.connect(), given)
+    take_down(options.connect(), args, given)
 
 
-for _verb, _help in {
-    "restart": "Replace the tasks of services, without reading the files",
-    "start": "Start stopped services, with the replicas that they had",
-    "stop": "Stop services, and keep their settings and data",
+for _verb, (_help, _flags) in {
+    "restart": (
+        "Replace the tasks of services, with their edited files",
+        together(accepted("--no-deps"), timeout_flag),
+    ),
+    "start": (
+        "Start stopped services, with their edited files and the replicas that they had",
+        accepted("--wait"),
+    ),
+    "stop": ("Stop services, and keep their settings and data", timeout_flag),
 }.items():
 
     @compose.command(_verb, help=_help, **_SERVICES)
     @change_flags
+    @_flags
     @click.pass_context
     def _change_state(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
         from swarmlet.cli.commands.compose.lifecycle import change_state
@@ -121,13 +124,14 @@ for _verb, _help in {
 
 
 @compose.command("pull", **_SERVICES)
-@BoolFlag.option("-q", "--quiet", hidden=True, help="Accepted as in Compose, and changes nothing")
+@BoolFlag.option("--ignore-pull-failures", help="Do not fail if a registry cannot be asked")
+@accepted("--ignore-buildable", "-q --quiet")
 @click.pass_obj
-def pull(options: GlobalOptions, /, args: tuple[str, ...], **_: Any) -> None:
+def pull(options: GlobalOptions, /, args: tuple[str, ...], ignore_pull_failures: bool) -> None:
     """Fail if a service's tag has a newer image, which "up --pull always" deploys"""
     from swarmlet.cli.commands.compose.lifecycle import check_images
 
-    check_images(options.connect(), args)
+    check_images(options.connect(), args, may_fail=ignore_pull_failures)
 
 
 @compose.command("build", **_SERVICES)

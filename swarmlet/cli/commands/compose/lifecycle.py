@@ -5,33 +5,40 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
+from swarmlet.api.pushed_images import is_pushed
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.edits import bring_files, warn_of_edits
 from swarmlet.cli.commands.stack.deploy import carry_out
-from swarmlet.cli.commands.stack.remove import remove_stacks
+from swarmlet.cli.commands.stack.remove import remove_services, remove_stacks
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
-from swarmlet.cli.requests import stack_filter
+from swarmlet.cli.requests import warn
 from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.rules.backups.coverage import describe_paths
 from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, local_mounts, written_volumes
-from swarmlet.stack.history import plan_specs, read_histories
+from swarmlet.stack.history import needed_services, plan_specs, read_histories
 
 
 def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[str, Any]) -> None:
     """Carries out "stop", "start" or "restart", in the order of the services' dependencies."""
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
-    specs, left = [], []
-    for service in project.services(client, name, keys):
+    services = project.services(client, name, keys)
+    specs, starting, left = [], [], []
+    for service in services:
         history = histories[service.spec.name]
         spec = deepcopy(history.service.spec)
         mode = spec.mode.replicated
@@ -41,45 +48,97 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
             continue
         if verb != "stop" and mode.stopped_replicas:
             mode.replicas, mode.stopped_replicas = mode.stopped_replicas, 0
+            starting.append(spec)
         elif verb == "restart":
             spec.task_template.force_update += 1
-        elif verb == "start" and spec.mode.HasField("replicated") and not mode.replicas and keys:
-            left.append(f'service {spec.name} is scaled to 0: use "swarmlet service scale"')
+            starting.append(spec)
+        elif verb == "start" and spec.mode.HasField("replicated") and not mode.replicas:
+            idle = f'service {spec.name} is scaled to 0: use "swarmlet service scale"'
+            if keys:
+                left.append(idle)
+            else:
+                warn([idle])
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
             left.append(f"service {spec.name} has no fixed number of replicas, so it can only be removed")
             continue
         elif verb == "stop" and mode.replicas:
             mode.replicas, mode.stopped_replicas = 0, mode.replicas
         specs.append(spec)
-    carry_out(client, *result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop")), given)
+    _check_timeout(given, services)
+    has_new_files = verb != "stop" and bring_files(client, services, starting)
+    plan, state = result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop"))
+    # With new files it is a deployment, which "compose rollback" undoes.
+    carry_out(client, replace(plan, is_deployment=has_new_files), state, given)
     fail_with(left)
 
 
-def check_images(client: Client, keys: Sequence[str]) -> None:
-    """Raises CliError unless the services have the newest images of their tags."""
+def _check_timeout(given: Mapping[str, Any], services: Sequence[pb.Service]) -> None:
+    """Raises CliError if a task would be killed before --timeout, and says if one may get longer."""
+    timeout = given.get("timeout")
+    if timeout is None:
+        return
+    seconds = {}
+    for service in services:
+        container = service.spec.task_template.container_spec
+        is_set = container.HasField("stop_grace_period_ns")
+        seconds[service.spec.name] = (
+            container.stop_grace_period_ns if is_set else STOP_GRACE_PERIOD_NS
+        ) / 1e9
+    if shorter := ", ".join(f"{name} after {each:g}s" for name, each in seconds.items() if each < timeout):
+        raise CliError(
+            f"a task keeps the stop_grace_period that it was started with, which kills {shorter}: set "
+            f'stop_grace_period: {timeout}s and run "swarmlet compose up", or leave out --timeout'
+        )
+    if longer := ", ".join(f"{name} {each:g}s" for name, each in seconds.items() if each > timeout):
+        warn([f"Tasks get their stop_grace_period to end, not --timeout: {longer}"])
+
+
+def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None:
+    """Raises CliError unless the services have the newest images of their tags.
+
+    `may_fail`: a registry that cannot be asked is only a warning.
+    """
     services = {each.spec.name: each for each in project.services(client, project.name(), keys)}
+    warn_of_edits(client, [*services.values()])
     specs = [deepcopy(each.spec) for each in services.values()]
-    put_images(client, specs, services, {"resolve_image": "always", "with_registry_auth": False})
-    fail_with(
-        [
-            f'service {spec.name} has a newer image: "swarmlet compose up --pull always" deploys {image}'
-            for spec in specs
-            if (image := spec.task_template.container_spec.image)
-            != services[spec.name].spec.task_template.container_spec.image
-        ]
-    )
+    found = put_images(client, specs, services, {"resolve_image": "always", "with_registry_auth": False})
+    problems = []
+    for spec in specs:
+        image, before = (each.task_template.container_spec.image for each in (spec, services[spec.name].spec))
+        if image != before:
+            problems.append(
+                f'service {spec.name} has a newer image: "swarmlet compose up --pull always" deploys {image}'
+            )
+        elif found[spec.name].is_unreachable and not (may_fail or is_pushed(before)):
+            problems.append(
+                f"cannot tell whether service {spec.name} has a newer image: {found[spec.name].reason}"
+            )
+    fail_with(problems)
 
 
-def take_down(client: Client, given: Mapping[str, Any]) -> None:
+def take_down(client: Client, keys: Sequence[str], given: Mapping[str, Any]) -> None:
+    """Removes the project, or only these services and those that depend on them."""
     name = project.name()
-    specs = [service.spec for service in client.find(pb.Service, stack_filter(name))]
+    services = project.services(client, name, keys)
+    if keys:
+        needs = needed_services(result_of(read_histories(cluster_of(client), name)), name)
+        named = {service.spec.name for service in services}
+        every = project.services(client, name, ())
+        services = [s for s in every if named & {s.spec.name, *needs.get(s.spec.name, ())}]
+    elif not services:
+        _name_other_projects(client)
+    _check_timeout(given, services)
+    specs = [service.spec for service in services]
     doomed = _own_volumes(client, name, specs) if given["volumes"] else []
     texts = [f"the data in volume {v.name} on {v.hostname} would be deleted" for v in doomed]
     losses, warnings = [pb.Loss(kind=pb.LOSS_KIND_EMPTY_VOLUME, text=text) for text in texts], Warnings()
     if not warnings.can_ask and not given["allow_data_loss"]:
         refuse_data_loss(losses, ALLOW_FLAG)
     warnings.announce(losses, is_accepted=given["allow_data_loss"])
-    remove_stacks(client, [name], given["wait_timeout"], detach=False)
+    if keys:
+        remove_services(client, name, services, given["wait_timeout"])
+    else:
+        remove_stacks(client, [name], given["wait_timeout"], detach=False)
 
     def remove(volume: pb.Volume) -> None:
         click.echo(f"Removing volume {volume.name} on {volume.hostname}")
@@ -91,6 +150,17 @@ def take_down(client: Client, given: Mapping[str, Any]) -> None:
     kept = {each for task in tasks for each in (*written_volumes(task), *folder_names(task.container_spec))}
     if kept := {source for source in kept if not any(_matches(source, each.name) for each in doomed)}:
         click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
+    if paths := sorted({each.source for task in tasks for each in storages(task) if each.is_path}):
+        click.echo(f"Keeping {describe_paths(paths)}")
+
+
+def _name_other_projects(client: Client) -> None:
+    """A project is named after its folder, which may have been renamed."""
+    stacks = {service.spec.labels.get(STACK_LABEL, "") for service in client.find(pb.Service)}
+    if others := sorted(stacks - {""}):
+        warn(
+            [f'Deployed under other names: {", ".join(others)}. "swarmlet compose -p NAME down" removes one']
+        )
 
 
 def _own_volumes(client: Client, name: str, specs: Sequence[pb.ServiceSpec]) -> list[pb.Volume]:

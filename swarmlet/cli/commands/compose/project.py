@@ -31,6 +31,17 @@ def read(selected: Sequence[str]) -> Application:
     return read_application(_origin(), _read_file, selected)
 
 
+def has_files() -> bool:
+    """Whether Compose files are named or found, valid or not."""
+    from swarmlet.compose.up.discovery import NoFiles
+
+    try:
+        _origin()
+    except SwarmletError as error:
+        return not isinstance(error, NoFiles)
+    return True
+
+
 def name() -> str:
     """The project's name. It needs no valid file, and none at all if it is given."""
     from swarmlet.compose.up.discovery import checked_name
@@ -45,7 +56,7 @@ def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service
 
     found = {service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))}
     if missing := [key for key in keys if service_name(stack, key) not in found]:
-        hint = f'. "swarmlet compose up --scale {missing[0]}=0 {missing[0]}" deploys one without starting it'
+        hint = f'. If the files have it, "swarmlet compose up {missing[0]}" deploys it'
         raise CliError(f"no such service in project {stack}: {', '.join(missing)}{hint}")
     return [found[service_name(stack, key)] for key in keys] or [*found.values()]
 
@@ -90,4 +101,10 @@ def _read_file(path: Path) -> bytes:
     from swarmlet.compose.limits import read_file, read_stream
     from swarmlet.compose.up.discovery import STANDARD_INPUT
 
-    return read_stream(sys.stdin.buffer) if str(path) == STANDARD_INPUT else read_file(path)
+    if str(path) != STANDARD_INPUT:
+        return read_file(path)
+    # A command may read the project several times.
+    kept: dict[str, bytes] = click.get_current_context().meta
+    if __name__ not in kept:
+        kept[__name__] = read_stream(sys.stdin.buffer)
+    return kept[__name__]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import subprocess
 import sys
+import tarfile
 import tempfile
 from collections.abc import Mapping
 from typing import IO, Any
@@ -11,21 +14,19 @@ from typing import IO, Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, require_feature
-from swarmlet.api.taskstate import is_running, is_terminal
+from swarmlet.api.taskstate import is_running
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
-from swarmlet.cli.commands.service.exec import ENTRYPOINT, FLAGS, Connection, exec_spec, run_request
+from swarmlet.cli.commands.compose.flags import accepted, pull_flag, registry_auth_flag
+from swarmlet.cli.commands.service.exec import ENTRYPOINT, FLAGS, Connection, exec_spec
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import by_position, files
-from swarmlet.cli.framework.flags import together
-from swarmlet.cli.losses import ALLOW_FLAG, allow_flag
+from swarmlet.cli.framework.flags import quiet_flag, together
+from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import warn
 from swarmlet.cli.values import parse_uint
-from swarmlet.rules.storage import storages
-from swarmlet.rules.writers import allows_writers
+from swarmlet.cli.wait.timeout import wait_timeout_flag
 
 # Both get the source and the destination, and run in the task or here. Only the source's name is unpacked.
 _PACK = 'cd -- "$(dirname -- "$1")" && tar cf - "./$(basename -- "$1")"'
@@ -37,6 +38,7 @@ tar xof - -C "$new" "./$name" && mv -- "$new/$name" "$2"
 """
 
 _COMMAND: dict[str, Any] = {"cls": Command, "interspersed": False, "completes": by_position(project.complete)}
+_LIST: dict[str, Any] = {"multiple": True, "metavar": "list"}
 _index_flag = click.option("--index", type=Flag("uint", parse_uint), help="The number of the replica")
 _flags = together(
     FLAGS,
@@ -63,30 +65,35 @@ def exec_command(options: GlobalOptions, /, args: tuple[str, ...], detach: bool,
 
 @click.command("run", usage="[OPTIONS] SERVICE [COMMAND] [ARG...]", **_COMMAND)
 @allow_flag
+@BoolFlag.option("--build", help="Fail if the image cannot be built, instead of running the deployed one")
+@click.option("--cap-add", help="Add Linux capabilities", **_LIST)
+@click.option("--cap-drop", help="Drop Linux capabilities", **_LIST)
 @ENTRYPOINT
-@BoolFlag.option("--no-deps", hidden=True, help="Accepted as in Compose, and changes nothing")
-@BoolFlag.option("--rm", hidden=True, help="Accepted as in Compose: the container is always removed")
+@click.option("--env-from-file", hidden=True, help="The same as --env-file", **_LIST)
+@click.option("-l", "--label", help="Add or override a label", **_LIST)
+@BoolFlag.option("--no-deps", help="Do not start the services that it depends on")
+@pull_flag
+@quiet_flag
+@BoolFlag.option("--quiet-build", hidden=True, help="The same as --quiet")
+@accepted("--quiet-pull", "--rm")
+@click.option(
+    "-v", "--volume", help="Mount a volume, or read-only a file or folder of this computer", **_LIST
+)
+@wait_timeout_flag
+@registry_auth_flag
 @_flags
 @click.pass_obj
 def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
-    """Run a command in a one-off task of a service, as it is deployed
+    """Run a command in a one-off task of a service, as the files have it
 
-    The task is always removed, and starts no other service. While the service runs, the task
-    gets its data read-only, unless --allow-data-loss is given.
+    Builds its image, sends its files and starts its dependencies; the service itself stays as it is.
+    The task is always removed. If it would be a second server on the data of a running service, it
+    gets the data read-only, unless --allow-data-loss is given.
     """
-    client = options.connect()
-    spec, tasks = _tasks(client, args[0])
-    request = run_request([spec.name, *args[1:]], {**_with_tty(given), "node": ""})
-    data = ", ".join(map(str, storages(spec.task_template)))
-    if all(is_terminal(task.status.state) for task in tasks):
-        if not request.spec.command and not request.entrypoint:
-            request.spec.command.extend(spec.task_template.container_spec.args)
-    elif data and not allows_writers(spec) and not given["allow_data_loss"]:
-        require_feature("compose run", PROJECT_FOLDERS_LEVEL, client.get(pb.Cluster).feature_level)
-        request.read_only_data = True
-        hint = f'use "swarmlet compose exec", stop the service, or allow two writers with {ALLOW_FLAG}'
-        warn([f"Read-only, because {spec.name} writes there: {data}. To write, {hint}"])
-    return Connection(client, request).run()
+    from swarmlet.cli.commands.compose.run import run_once
+
+    given["env_file"] += given["env_from_file"]
+    return run_once(options.connect(), args, _with_tty(given))
 
 
 @click.command(
@@ -116,14 +123,19 @@ def cp(options: GlobalOptions, /, args: tuple[str, ...], index: int | None) -> N
             request = pb.ExecRequest(reference=task_id, spec=pb.ExecSpec(command=command, stdin=is_input))
             status = Connection(client, request).run(archive)
         else:
-            status = subprocess.call(command, stdin=archive, stdout=None if is_input else archive)
+            # Otherwise the tar of macOS adds a file ._NAME beside each one that has attributes.
+            environment = {**os.environ, "COPYFILE_DISABLE": "1"}
+            status = subprocess.call(
+                command, stdin=archive, stdout=None if is_input else archive, env=environment
+            )
         if status:
             raise CliError(f"cannot copy {args[0]} to {args[1]}: sh and tar ended with status {status}")
 
-    with tempfile.TemporaryFile(buffering=0) as archive:
+    with tempfile.TemporaryFile(buffering=0) as archive, tempfile.TemporaryFile(buffering=0) as plain:
         execute(_PACK, tasks[0] if keys[0] else "", archive)
+        _without_special_modes(archive, plain)
         for task_id in tasks if keys[1] else [""]:
-            execute(_UNPACK, task_id, archive)
+            execute(_UNPACK, task_id, plain)
 
 
 def _with_tty(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -131,14 +143,33 @@ def _with_tty(given: Mapping[str, Any]) -> dict[str, Any]:
     return {**given, "tty": (given["tty"] or is_terminal) and not given["no_tty"]}
 
 
-def _tasks(client: Client, key: str) -> tuple[pb.ServiceSpec, list[pb.Task]]:
+def _running(client: Client, key: str, index: int | None) -> list[str]:
+    """The ids of the service's running tasks; warns if the files differ. Raises CliError if there is none."""
     (service,) = project.services(client, project.name(), [key])
     tasks = client.find(pb.Task, pb.Filter(key="service", values=[service.id]))
-    return service.spec, sorted((task for task in tasks if not task.one_off), key=lambda task: task.slot)
+    replicas = sorted((task for task in tasks if not task.one_off), key=lambda task: task.slot)
+    found = [task.id for task in replicas if is_running(task) and index in (None, task.slot)]
+    if not found:
+        raise CliError(
+            f'service {key}{f".{index}" if index else ""} is not running: see "swarmlet compose ps"'
+        )
+    if project.has_files():
+        from swarmlet.cli.commands.compose.edits import warn_of_edits
+
+        warn_of_edits(client, [service])
+    return found
 
 
-def _running(client: Client, key: str, index: int | None) -> list[str]:
-    """The ids of the service's running tasks. Raises CliError if there is none."""
-    if found := [t.id for t in _tasks(client, key)[1] if is_running(t) and index in (None, t.slot)]:
-        return found
-    raise CliError(f'service {key}{f".{index}" if index else ""} is not running: see "swarmlet compose ps"')
+def _without_special_modes(archive: IO[bytes], copy: IO[bytes]) -> None:
+    """Copies an archive without setuid and setgid bits, which tar keeps for root. Raises CliError."""
+    archive.seek(0)
+    try:
+        with (
+            tarfile.open(fileobj=archive, mode="r:") as source,
+            tarfile.open(fileobj=copy, mode="w") as target,
+        ):
+            for member in source:
+                member.mode &= ~(stat.S_ISUID | stat.S_ISGID)
+                target.addfile(member, source.extractfile(member) if member.isreg() else None)
+    except tarfile.TarError as error:
+        raise CliError(f"cannot read what tar has written: {error}") from None

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.taskstate import has_run
+from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
@@ -20,7 +21,7 @@ from swarmlet.cli.output.tasks import ingress_ports
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.compose.convert import Stack
-from swarmlet.compose.up.deployed import conflict_warnings, find_deployed
+from swarmlet.compose.up.deployed import Deployed, conflict_warnings, find_deployed
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import translate, with_builds
 from swarmlet.rules.routes.spec import password_secrets
@@ -28,7 +29,7 @@ from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.volume_groups import plan_claims
 
-_RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
+RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 """For each --pull, the value of --resolve-image."""
 
 
@@ -54,18 +55,12 @@ def deploy_project(
             selected[key].pop("scale", None)
             selected[key]["deploy"] = {**selected[key].get("deploy", {}), "replicas": int(count)}
         client = options.connect()
-        services = client.find(pb.Service, stack_filter(origin.name))
-        volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
-        configs, nodes = client.find(pb.Config, stack_filter(origin.name)), client.find(pb.Node)
-        level = client.get(pb.Cluster, None).feature_level
-        deployed = find_deployed(
-            services, configs, volumes, nodes, level, lambda config: client.get(pb.Config, config).spec.data
-        )
+        services, volumes, nodes, deployed = read_swarm(client, origin.name)
         translation = translate(application, deployed)
     finally:
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
-    stack = _without_dependencies(stack, keys) if keys and given["no_deps"] else stack
+    stack = with_only(stack, keys) if keys and given["no_deps"] else stack
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
@@ -77,20 +72,43 @@ def deploy_project(
         warn([f"Found orphan services ({listed}) for this project: --remove-orphans removes them"])
     flags = {
         "prune": prune,
-        "resolve_image": _RESOLUTIONS[given["pull"] or "missing"],
+        "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
     claims = plan_claims(stack.services.values(), volumes, nodes, pins_paths=deployed.pins_paths)
     plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
-    for line in _news(plan, translation.mounts, deployed.obstacle, is_complete=given["dry_run"]):
+    for line in news(plan, translation.mounts, deployed.obstacle, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn(map(one_line, conflict_warnings(list(stack.services.values()), client.find(pb.Node))))
 
 
-def _news(plan: Plan, mounts: Sequence[str], obstacle: str, *, is_complete: bool) -> Iterator[str]:
+class Swarm(NamedTuple):
+    """What the translation of a project depends on."""
+
+    services: Sequence[pb.Service]
+    """The project's."""
+    volumes: Sequence[pb.Volume]
+    nodes: Sequence[pb.Node]
+    deployed: Deployed
+
+
+def read_swarm(client: Client, name: str) -> Swarm:
+    services = client.find(pb.Service, stack_filter(name))
+    volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
+    configs, nodes = client.find(pb.Config, stack_filter(name)), client.find(pb.Node)
+    level = client.get(pb.Cluster, None).feature_level
+    deployed = find_deployed(
+        services, configs, volumes, nodes, level, lambda config: client.get(pb.Config, config).spec.data
+    )
+    return Swarm(services, volumes, nodes, deployed)
+
+
+def news(
+    plan: Plan, mounts: Sequence[str], obstacle: str = "", *, is_complete: bool = False
+) -> Iterator[str]:
     """Yields the lines of the mounts that change, or else of all; and the ports that nodes open.
 
     A folder that loses what tasks write, because of `obstacle`, is named every time.
@@ -135,14 +153,15 @@ def _run_again(plan: Plan, tasks: Sequence[pb.Task], forced: Container[str]) -> 
             started[change.key] = math.inf
 
 
-def _without_dependencies(stack: Stack, keys: Sequence[str]) -> Stack:
+def with_only(stack: Stack, keys: Container[str]) -> Stack:
+    """The stack with these services, and only their secrets and configs."""
     services = {key: spec for key, spec in stack.services.items() if key in keys}
     used = {name for spec in services.values() for _, name in versions_of(spec)}
     used.update(*map(password_secrets, services.values()))
     return replace(
         stack,
         services=services,
-        needs={key: [need for need in stack.needs[key] if need in keys] for key in services},
+        needs={key: [need for need in stack.needs[key] if need in services] for key in services},
         secrets=[spec for spec in stack.secrets if spec.name in used],
         configs=[spec for spec in stack.configs if spec.name in used],
         inactive={*stack.inactive, *(spec.name for key, spec in stack.services.items() if key not in keys)},

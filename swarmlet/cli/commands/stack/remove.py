@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import click
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.taskstate import is_to_run, needs_no_service
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.losses import Warnings, losses_of
 from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.requests import kind_of, stack_filter
+from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.values import short_id
 from swarmlet.cli.wait.progress import Changes
 from swarmlet.cli.wait.timeout import INTERRUPTED
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.stack.history import needed_services, read_histories
 from swarmlet.util.plurals import counted
 
 
@@ -29,30 +34,27 @@ def remove_stacks(
 ) -> None:
     """Removes all objects of the stacks. Raises CliError at the end if some of them are left.
 
-    Waits until the last task has ended, so that none runs beside what is deployed next; only then can
-    networks be removed. With `detach`, or while a node with tasks on them is down, they are left to another
-    `stack rm`.
+    A service ends before those that it depends on. Waits until the last task has ended, so that none runs
+    beside what is deployed next; only then can networks be removed. With `detach`, all services end at once;
+    then, or while a node with tasks on them is down, the networks are left to another `stack rm`.
     """
     services = [service.id for stack in stacks for service in client.find(pb.Service, stack_filter(stack))]
     Warnings().announce(losses_of(client, removed_service_ids=services))
+    again = f"`swarmlet stack rm {' '.join(stacks)}`"
     unclean: dict[str, str] = {}
     networks: dict[str, Sequence[pb.Network]] = {}
     for stack in stacks:
         networks[stack] = client.find(pb.Network, stack_filter(stack))
+        if not detach:
+            _remove_dependents(client, stack, client.find(pb.Service, stack_filter(stack)), timeout, again)
         if not _remove_all_but_networks(client, stack, networks[stack]):
             unclean[stack] = f"failed to remove some resources from stack: {stack}"
     tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
     lost: Sequence[pb.Task] = ()
     if not detach:
-        again = f"`swarmlet stack rm {' '.join(stacks)}`"
         every = [task for found in tasks.values() for task in found]
-        try:
+        with _interruptible(again):
             lost = _wait_for_end(client, every, timeout, again=again)
-        except KeyboardInterrupt:
-            click.echo(
-                f"The tasks continue to end in the background: run {again} again to remove what is left"
-            )
-            raise click.exceptions.Exit(INTERRUPTED) from None
     occupied = {attachment.network.id for task in lost for attachment in task.networks_attachments}
     for stack, found in networks.items():
         if found and detach and tasks[stack]:
@@ -68,6 +70,53 @@ def remove_stacks(
         if not _remove_all(client, found):
             unclean[stack] = f"failed to remove some resources from stack: {stack}"
     fail_with(list(unclean.values()))
+
+
+def remove_services(
+    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
+) -> None:
+    """Removes these services of a stack, each before those that it depends on. Raises CliError."""
+    Warnings().announce(losses_of(client, removed_service_ids=[service.id for service in services]))
+    last = _remove_dependents(client, stack, services, timeout, "the command")
+    _remove_and_wait(client, stack, last, timeout, "the command")
+
+
+def _remove_dependents(
+    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None, again: str
+) -> Sequence[pb.Service]:
+    """Removes services in the reverse order of their dependencies, but for the last, which it returns."""
+    needs: Mapping[str, AbstractSet[str]] = {}
+    if len(services) > 1:
+        # Managers without a history know no dependencies.
+        with suppress(CliError, SwarmletError):
+            needs = needed_services(result_of(read_histories(cluster_of(client), stack)), stack)
+    while True:
+        needed = {need for service in services for need in needs.get(service.spec.name, ())}
+        first = [service for service in services if service.spec.name not in needed]
+        if len(first) in (0, len(services)):
+            return services
+        _remove_and_wait(client, stack, first, timeout, again)
+        services = [service for service in services if service.spec.name in needed]
+
+
+def _remove_and_wait(
+    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None, again: str
+) -> None:
+    if not _remove_all(client, services):
+        raise CliError(f"failed to remove some resources from stack: {stack}")
+    ids = {service.id for service in services}
+    ending = [task for task in _ending_tasks_of(client, stack) if task.service_id in ids]
+    with _interruptible(again):
+        _wait_for_end(client, ending, timeout, again=again)
+
+
+@contextmanager
+def _interruptible(again: str) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        click.echo(f"The tasks continue to end in the background: run {again} again to remove what is left")
+        raise click.exceptions.Exit(INTERRUPTED) from None
 
 
 def _remove_all_but_networks(client: Client, stack: str, networks: Sequence[pb.Network]) -> bool:
@@ -105,7 +154,12 @@ def _ending_tasks_of(client: Client, stack: str) -> Sequence[pb.Task]:
     """The remaining tasks of the stack's removed services."""
     tasks = client.find(pb.Task, stack_filter(stack))
     there = {service.id for service in client.find(pb.Service, stack_filter(stack))}
-    return [task for task in tasks if task.service_id not in there]
+    return [t for t in tasks if t.service_id not in there and not _is_undeployed_run(t)]
+
+
+def _is_undeployed_run(task: pb.Task) -> bool:
+    """Whether it goes on until its client leaves: no removal of a service ends it."""
+    return needs_no_service(task.service_id) and is_to_run(task.desired_state)
 
 
 def _wait_for_end(

@@ -54,15 +54,16 @@ def requests(monkeypatch):
     return sent
 
 
-def test_run_gets_the_data_read_only_while_the_service_runs(shop, requests):
+def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(shop, requests):
     beside = shop.run("compose", "run", "--rm", "db", "serve", "--again")
-    shop.run("compose", "run", "--allow-data-loss", "db", "sh")
+    shop.run("compose", "run", "db", "chown", "-R", "postgres", "/state")
+    shop.run("compose", "run", "--allow-data-loss", "db", "serve")
     shop.run("compose", "stop", "db")
     shop.run("compose", "run", "db")
 
-    assert [each.read_only_data for each in requests] == [True, False, False]
-    assert "Read-only, because shop_db writes there: volume shop_dir-state" in beside.stderr
-    assert requests[2].spec.command == ["serve"]
+    assert [each.read_only_data for each in requests] == [True, False, False, False]
+    assert "a second server beside shop_db: volume shop_dir-state" in beside.stderr
+    assert requests[3].spec.command == ["serve"]
 
 
 def test_a_read_only_run_writes_to_no_volume_or_path(shop):
@@ -103,7 +104,6 @@ def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
     [
         ("run -d web sh", "a one-off task ends with this command"),
         ("run -p 80:80 web", "set it in the file"),
-        ("stop -t 5", "stop_grace_period"),
         ("up -f a.yml", "swarmlet compose -f ... up"),
         ("kill", "swarmlet compose stop"),
     ],

@@ -1,0 +1,198 @@
+"""Compares deployed services with the project's files, for the commands that do not deploy.
+
+They work without the files and their variables. But where there are files, such a command either uses them,
+or says in one line that they differ.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import redirect_stdout
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from typing import Any
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.cli.client import Client
+from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.up import Swarm, news, read_swarm, with_only
+from swarmlet.cli.commands.stack.deploy import carry_out
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.cli.requests import stack_filter
+from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.compose import IMAGE_LABEL
+from swarmlet.compose.up.names import object_name, service_name
+from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.translation import Translation, translate
+from swarmlet.stack.plan import Plan, ServiceChange, make_plan
+from swarmlet.stack.references import refer_by_id, versions_of
+from swarmlet.stack.state import State, read_state
+
+_FILES = "mounted files"
+_STORING = {"allow_data_loss": False, "detach": False, "quiet": True, "wait_timeout": None}
+
+
+@dataclass(frozen=True)
+class _Edits:
+    translation: Translation
+    plan: Plan
+    state: State
+    kinds: Mapping[str, Sequence[str]]
+    """By key, what differs in each service that does."""
+
+
+def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
+    """Says if the project's files differ from these services."""
+    if edits := _compare(client, services):
+        _warn(edits.kinds)
+
+
+def bring_files(client: Client, services: Sequence[pb.Service], starting: Sequence[pb.ServiceSpec]) -> bool:
+    """Gives the specs in `starting` their edited files, and warns of all other edits of the services.
+
+    Returns whether any has got files. A service whose image, variables or settings differ too keeps its
+    files, as the new ones may need those.
+    """
+    edits = _compare(client, services)
+    if edits is None:
+        return False
+    specs = {spec.name: spec for spec in starting}
+    edited = [c for c in edits.plan.services if c.spec.name in specs and edits.kinds.get(c.key) == [_FILES]]
+    keys = {change.key for change in edited}
+    _warn({key: kinds for key, kinds in edits.kinds.items() if key not in keys})
+    if not edited:
+        return False
+    for line in news(replace(edits.plan, services=edited), edits.translation.mounts):
+        click.echo(one_line(line))
+    used = {key for change in edited for key in versions_of(change.spec)}
+    payloads = [each for each in edits.plan.payloads if (each.kind, each.spec.name) in used]
+    store_objects(client, replace(edits.plan, payloads=payloads, networks=()), edits.state)
+    for change in edited:
+        new = with_ids(client, change).task_template.container_spec
+        container = specs[change.spec.name].task_template.container_spec
+        for field in ("configs", "secrets"):
+            container.ClearField(field)
+            getattr(container, field).extend(getattr(new, field))
+    return True
+
+
+def translate_with(
+    client: Client, keys: Collection[str], adapt: Callable[[Application], None] = lambda _: None
+) -> tuple[Application, Translation, Swarm]:
+    """Translates the project with these services, as `up` does. Raises SwarmletError.
+
+    What becomes of a folder depends on all that mount it. So the others count too, unless they have errors.
+    """
+    swarm = read_swarm(client, project.name())
+
+    def attempt(selected: Collection[str]) -> tuple[Application, Translation, Swarm]:
+        application = project.read([*selected])
+        adapt(application)
+        application.project.findings.check()
+        return application, translate(application, swarm.deployed), swarm
+
+    whole = project.read(())
+    try:
+        return attempt({*whole.project.section("services"), *_keys_of(whole, swarm.services), *keys})
+    except SwarmletError:
+        return attempt(keys)
+
+
+def store_objects(client: Client, plan: Plan, state: State) -> None:
+    """Stores the plan's networks, secrets and configs. No service gets them by that."""
+    if plan.networks or plan.payloads:
+        with redirect_stdout(sys.stderr):
+            carry_out(
+                client, replace(plan, services=(), other_users=(), moves=(), warnings=()), state, _STORING
+            )
+
+
+def with_ids(client: Client, change: ServiceChange) -> pb.ServiceSpec:
+    """The change's spec with the ids of what `store_objects` has stored."""
+    kinds: dict[str, Any] = {"network": pb.Network, "secret": pb.Secret, "config": pb.Config}
+    own = stack_filter(project.name())
+    ids = {(word, each.spec.name): each.id for word, kind in kinds.items() for each in client.find(kind, own)}
+    spec = deepcopy(change.spec)
+    refer_by_id(spec, {**versions_of(spec), **ids, **change.kept_versions})
+    return spec
+
+
+def first_line(error: Exception) -> str:
+    return one_line(str(error).partition("\n")[0])
+
+
+def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
+    """Returns None if there are no files for these services, or, with a warning, if they have errors."""
+    if not services or not project.has_files():
+        return None
+    try:
+        keys = _keys_of(project.read(()), services)
+        if not keys:
+            return None
+        application, translation, _ = translate_with(client, keys)
+        stack = replace(with_only(translation.stack, keys), is_project=True)
+        state = result_of(read_state(cluster_of(client), stack))
+        plan = make_plan(stack, state)
+    except (SwarmletError, CliError) as error:
+        click.echo(
+            f"Using what is deployed, since the project's files cannot be: {first_line(error)}", err=True
+        )
+        return None
+    inline = _inline_objects(application)
+    kinds = {change.key: sorted({*_differences(change, inline)}) for change in plan.services}
+    return _Edits(translation, plan, state, {key: found for key, found in kinds.items() if found})
+
+
+def _keys_of(application: Application, services: Sequence[pb.Service]) -> list[str]:
+    names = {service.spec.name for service in services}
+    keys = (*application.project.section("services"), *application.inactive)
+    return [key for key in keys if service_name(application.origin.name, key) in names]
+
+
+def _inline_objects(application: Application) -> set[str]:
+    """The names of the secrets and configs that come from no file. Compose does not renew them either."""
+    found = replace(application.project, stack=application.origin.name)
+    every = ((kind, *item) for kind in ("configs", "secrets") for item in found.section(kind).items())
+    return {object_name(found.name_of(kind, key)) for kind, key, each in every if "file" not in each}
+
+
+def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str]:
+    if change.current is None:
+        return
+    new, old = change.requested, deepcopy(change.current.spec)
+    containers = new.task_template.container_spec, old.task_template.container_spec
+    if new.labels.get(IMAGE_LABEL) != old.labels.get(IMAGE_LABEL):
+        yield "image"
+    if containers[0].env != containers[1].env:
+        yield "variables"
+    for (_, name), _ in versions_of(new).items() ^ versions_of(old).items():
+        yield "variables" if name in inline else _FILES
+    targets = [
+        {each.file.name for each in (*container.configs, *container.secrets)} for container in containers
+    ]
+    for spec in (new, old):
+        # The image has a digest and platforms only once it was looked up or built.
+        spec.task_template.force_update = 0
+        spec.task_template.placement.ClearField("platforms")
+        for field in ("image", "pull_auth", "env", "configs", "secrets"):
+            spec.task_template.container_spec.ClearField(field)
+    if (
+        new.task_template != old.task_template
+        or new.endpoint_spec != old.endpoint_spec
+        or targets[0] != targets[1]
+    ):
+        yield "settings"
+
+
+def _warn(kinds: Mapping[str, Sequence[str]]) -> None:
+    if kinds:
+        listed = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
+        text = (
+            f'The project\'s files differ from what is deployed ({listed}): "swarmlet compose up" brings them'
+        )
+        click.echo(one_line(text), err=True)

@@ -1,0 +1,37 @@
+"""Flags that several commands of `compose` have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from swarmlet.cli.framework.command import BoolFlag, Choice, Flag
+from swarmlet.cli.framework.flags import together
+from swarmlet.cli.values import parse_uint
+
+_WITHOUT_EFFECT: dict[str, Any] = {
+    "hidden": True,
+    "expose_value": False,
+    "help": "Accepted as in Compose, and changes nothing",
+}
+pull_flag = click.option(
+    "--pull",
+    type=Flag("string", Choice("pull policy", "always", "missing", "never")),
+    help='When to look up the newest image of a tag ("always", "missing", "never") (default "missing")',
+)
+registry_auth_flag = BoolFlag.option(
+    "--with-registry-auth", help="Send registry authentication details to Swarm agents"
+)
+timeout_flag = click.option(
+    "-t",
+    "--timeout",
+    type=Flag("uint", parse_uint),
+    help="Refuse if a task would get fewer seconds than these to end",
+)
+
+
+def accepted(*switches: str) -> Callable[[Any], Any]:
+    """Switches of Docker Compose that change nothing here. Each is given with its names: "-y --yes"."""
+    return together(*(BoolFlag.option(*names.split(), **_WITHOUT_EFFECT) for names in switches))

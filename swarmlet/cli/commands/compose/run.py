@@ -1,0 +1,231 @@
+"""`compose run`: a one-off task of a service as the project's files have it. The service stays as it is."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, RUN_SPECS_LEVEL, require_feature
+from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import is_terminal
+from swarmlet.cli.client import Client
+from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.edits import (
+    first_line,
+    store_objects,
+    translate_with,
+    warn_of_edits,
+    with_ids,
+)
+from swarmlet.cli.commands.compose.lifecycle import change_state
+from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, with_only
+from swarmlet.cli.commands.service.exec import Connection, run_request
+from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.losses import ALLOW_FLAG
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.cli.requests import stack_filter, warn
+from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.compose.convert import Stack
+from swarmlet.compose.project import absolute
+from swarmlet.compose.syntax import split_volume
+from swarmlet.compose.up.names import service_name
+from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.sources import LOCAL
+from swarmlet.compose.up.translation import with_builds
+from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.second_server import starts_second_server
+from swarmlet.rules.storage import storages
+from swarmlet.rules.writers import allows_writers
+from swarmlet.stack.plan import ServiceChange
+from swarmlet.stack.volume_groups import plan_claims
+
+_NEED_FILES = ("build", "pull", "volume", "label", "cap_add", "cap_drop")
+"""The flags that the deployed service cannot carry out."""
+
+
+def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> int:
+    """Runs the command in a one-off task, and returns its exit code. Raises SwarmletError and CliError."""
+    name, key = project.name(), args[0]
+    request = run_request([service_name(name, key), *args[1:]], {**given, "node": ""})
+    services = client.find(pb.Service, stack_filter(name))
+    deployed = next((each for each in services if each.spec.name == request.reference), None)
+    level = client.get(pb.Cluster).feature_level
+    may_use_deployed = deployed is not None and not any(given[flag] for flag in _NEED_FILES)
+    if not may_use_deployed or project.has_files():
+        try:
+            require_feature("running a service as the files have it", RUN_SPECS_LEVEL, level)
+            # Standard output is the command's alone.
+            with redirect_stdout(sys.stderr):
+                request.service_spec.CopyFrom(_prepare(client, key, given, is_deployed=deployed is not None))
+        except (SwarmletError, CliError) as error:
+            if not may_use_deployed:
+                raise
+            warn([f"WARNING: running {key} as it is deployed, NOT as the files have it: {first_line(error)}"])
+    spec = request.service_spec if request.HasField("service_spec") or deployed is None else deployed.spec
+    _protect_data(client, request, spec, services, level, is_allowed=given["allow_data_loss"])
+    return Connection(client, request).run()
+
+
+def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed: bool) -> pb.ServiceSpec:
+    """Gives the swarm what the task needs: image, networks, files and dependencies. Returns its spec."""
+    application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
+    stack = replace(translation.stack, is_project=True)
+    stack = replace(stack, resolutions={}) if given["pull"] else stack
+    flags = {
+        "allow_data_loss": False,
+        "detach": False,
+        "dry_run": False,
+        "force": False,
+        "prune": False,
+        "quiet": given["quiet"] or given["quiet_build"],
+        "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
+        "wait_timeout": given["wait_timeout"],
+        "with_registry_auth": given["with_registry_auth"],
+    }
+    # Ports and routes stay with the service.
+    spec = deepcopy(stack.services[key])
+    spec.ClearField("endpoint_spec")
+    own = with_only(replace(stack, services={**stack.services, key: spec}), [key])
+    dependencies = [] if given["no_deps"] else _dependencies(stack, key)
+    claims = plan_claims(
+        stack.services.values(), swarm.volumes, swarm.nodes, pins_paths=swarm.deployed.pins_paths
+    )
+    used = {
+        m.source
+        for each in (key, *dependencies)
+        for m in stack.services[each].task_template.container_spec.mounts
+    }
+    for volume in sorted(used & claims.keys()):
+        result_of(cluster_of(client)("claim_volume", name=volume, node=claims[volume].id))
+    try:
+        _start(client, application, with_only(stack, dependencies), swarm, flags)
+    except (SwarmletError, CliError) as error:
+        if not is_deployed:
+            raise CliError(f"{error}\n--no-deps runs {key} without its dependencies") from None
+        warn([f"WARNING: running {key} although a dependency is not up: {first_line(error)}"])
+    plan, state = plan_stack(client, with_builds(own, application, [key]), flags)
+    warn(map(one_line, news(plan, translation.mounts)))
+    store_objects(client, plan, state)
+    (change,) = plan.services
+    _warn_of_shared_folders(change)
+    return with_ids(client, change)
+
+
+def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -> None:
+    service = application.project.section("services")[key]
+    additions = {flag: given[flag] for flag in ("cap_add", "cap_drop")}
+    additions["volumes"] = [_mount(application, text) for text in given["volume"]]
+    for field, added in additions.items():
+        if added:
+            service[field] = [*service.get(field, ()), *added]
+    if given["label"]:
+        service["labels"] = {
+            **service.get("labels", {}),
+            **dict(each.partition("=")[::2] for each in given["label"]),
+        }
+
+
+def _mount(application: Application, text: str) -> dict[str, Any]:
+    """Parses a value of --volume. Its path is one of this computer, as with Compose."""
+    try:
+        mount = split_volume(text)
+    except ValueError as error:
+        raise CliError(f"invalid --volume {text}: {error}") from None
+    source = mount.get("source", "")
+    if mount["type"] == "bind":
+        if not mount.get("read_only"):
+            raise CliError(
+                f"the task runs on a node, so what it writes cannot reach {source} here: add :ro to send the "
+                'files, and get results through standard output, or with "swarmlet compose cp"'
+            )
+        mount["source"] = absolute(Path.cwd(), str(Path(source).expanduser()))
+        return {**mount, LOCAL: True}
+    volumes = application.project.section("volumes")
+    if source and source not in volumes:
+        raise CliError(f"the files have no volume {source}: add it below volumes, as external if it exists")
+    return mount
+
+
+def _dependencies(stack: Stack, key: str) -> list[str]:
+    found = list(stack.needs[key])
+    for each in found:
+        found += [need for need in stack.needs[each] if need not in found]
+    return found
+
+
+def _start(
+    client: Client, application: Application, stack: Stack, swarm: Swarm, flags: Mapping[str, Any]
+) -> None:
+    """Starts the services of `stack` that are stopped, and deploys those that are missing. The others stay."""
+    deployed = {service.spec.name: service for service in swarm.services}
+    present = {key: deployed[spec.name] for key, spec in stack.services.items() if spec.name in deployed}
+    listed = result_of(
+        cluster_of(client)("list_services", filters=[stack_filter(stack.name)], status=True)
+    ).services
+    idle = {each.id for each in listed if _is_awaited(each)}
+    if stopped := [key for key, service in present.items() if service.id in idle]:
+        change_state(client, "start", stopped, flags)
+    warn_of_edits(client, [service for service in present.values() if service.id not in idle])
+    if missing := [key for key in stack.services if key not in present]:
+        plan, state = plan_stack(client, with_builds(with_only(stack, missing), application, missing), flags)
+        carry_out(client, replace(plan, other_users=()), state, flags)
+
+
+def _is_awaited(service: pb.Service) -> bool:
+    """Whether the service is stopped, or has yet to come up."""
+    status, mode = service.service_status, service.spec.mode
+    is_starting = status.desired_tasks and not (status.running_tasks or status.completed_tasks)
+    return not is_job(mode) and bool(mode.replicated.stopped_replicas or is_starting)
+
+
+def _warn_of_shared_folders(change: ServiceChange) -> None:
+    if change.current is None:
+        return
+    new, old = (spec.task_template.container_spec for spec in (change.spec, change.current.spec))
+    targets = {mount.target for mount in new.mounts if is_folder(mount) and mount in old.mounts}
+    if edited := sorted(targets & {each.file.name for each in new.configs if each not in old.configs}):
+        warn([f"{change.key} shares {', '.join(edited)} with this task, and sees the edits meanwhile"])
+
+
+def _protect_data(
+    client: Client,
+    request: pb.RunTaskRequest,
+    spec: pb.ServiceSpec,
+    services: Sequence[pb.Service],
+    level: int,
+    *,
+    is_allowed: bool,
+) -> None:
+    """Makes the data read-only if the task would be a second server on it."""
+    tasks = client.find(pb.Task, stack_filter(project.name()))
+    active = {task.service_id for task in tasks if not task.one_off and not is_terminal(task.status.state)}
+    data = storages(spec.task_template)
+    places = {storage.place for storage in data}
+    writers = [
+        each.spec
+        for each in services
+        if each.id in active
+        and not allows_writers(each.spec)
+        and any(storage.place in places for storage in storages(each.spec.task_template))
+    ]
+    rival = next((each for each in writers if starts_second_server(request, spec, each)), None)
+    if rival is None or is_allowed:
+        request.accepts_second_writer = True
+        if not request.spec.command and not request.entrypoint:
+            # Managers below level 6 want a command for a single writer.
+            request.spec.command.extend(spec.task_template.container_spec.args)
+        return
+    require_feature("compose run", PROJECT_FOLDERS_LEVEL, level)
+    request.read_only_data = True
+    hint = f'use "swarmlet compose exec", stop the service, or allow two writers with {ALLOW_FLAG}'
+    listed = ", ".join(map(str, data))
+    warn([f"Read-only, as this would be a second server beside {rival.name}: {listed}. To write, {hint}"])

@@ -1,0 +1,155 @@
+"""The commands of `compose` beside `up`, while the project's files differ from what is deployed."""
+
+from __future__ import annotations
+
+import yaml
+
+from tests.sim.test_daily_work import story
+
+RUN = ("run", "--rm", "--interactive=false", "--pull=never")
+
+
+def edit(shop, **changes):
+    """Changes services in the file, and deploys nothing."""
+    content = yaml.safe_load((shop._directory / "compose.yaml").read_text())
+    for key, settings in changes.items():
+        content["services"].setdefault(key, {}).update(settings)
+    shop.write(**{"compose.yaml": yaml.safe_dump(content)})
+
+
+def last_one_off(shop):
+    known = (task for host in shop.world.hosts.values() for task in host.engine.known.values())
+    return max((task for task in known if task.one_off), key=lambda task: task.created_at.ToNanoseconds())
+
+
+@story
+async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(shop):
+    assert "compose up" not in await shop.compose("restart", "web")
+
+    shop.write(password="two", **{"web.conf": "two"})
+    assert "Mount of web: ./web.conf" in await shop.compose("restart", "web")
+    assert (shop.files_of_web(), shop.started) == ((b"two", b"two"), ["web", "web"])
+
+    await shop.compose("stop")
+    shop.write(**{"web.conf": "three"})
+    await shop.compose("start")
+    assert shop.files_of_web() == (b"two", b"three")
+    assert "update service shop_web" not in await shop.up("--dry-run")
+
+    await shop.compose("rollback")
+    assert shop.files_of_web() == (b"two", b"two")
+
+
+@story
+async def test_other_edits_are_named_and_not_brought(shop):
+    shop.write(**{"web.conf": "two"})
+    edit(shop, web={"image": "ok:2", "environment": {"A": "b"}})
+    line = '(web: image, mounted files, variables): "swarmlet compose up" brings them'
+
+    assert line in await shop.compose("restart")
+    assert (shop.images(), shop.files_of_web()) == ("ok:1 ok:1 ok:1", (b"one", b"one"))
+    assert line in await shop.compose("start")
+    assert line in await shop.compose("exec", "--detach", "web", "true")
+    assert "differ" not in await shop.compose("exec", "--detach", "db", "true")
+
+
+@story
+async def test_commands_need_neither_variables_nor_files(shop):
+    edit(shop, web={"image": "ok:${TAG:?}"})
+    assert "Using what is deployed" in await shop.compose("restart", "web")
+    assert "NOT as the files have it" in await shop.compose(*RUN[:3], "web", "1")
+
+    (shop._directory / "compose.yaml").unlink()
+    assert "deployed" not in await shop.compose("restart", "web")
+    assert await shop.compose(*RUN[:3], "web", "1") == ""
+    await shop.compose("down")
+    assert not shop.images()
+
+
+@story
+async def test_run_has_the_edits_and_changes_no_service(shop):
+    before = {service.id: service.spec_version.index for service in shop._view.services}
+    shop.write(**{"web.conf": "two"})
+    edit(shop, web={"image": "ok:2", "environment": {"A": "b"}})
+
+    await shop.compose(*RUN, "web", "1")
+
+    container = last_one_off(shop).spec.container_spec
+    assert (container.image, container.env) == ("ok:2", ["A=b"])
+    assert shop._view.configs.get(container.configs[0].config_id).spec.data == b"two"
+    assert {service.id: service.spec_version.index for service in shop._view.services} == before
+    assert shop.files_of_web() == (b"one", b"one")
+    await shop.up()
+    assert shop.files_of_web() == (b"one", b"two")
+
+
+@story
+async def test_run_starts_the_dependencies_of_a_service_that_is_not_deployed(shop):
+    edit(
+        shop, tool={"image": "once:1", "profiles": ["tools"], "depends_on": ["db"], "volumes": ["data:/data"]}
+    )
+    await shop.compose("down")
+
+    await shop.compose(*RUN, "--no-deps", "tool")
+    assert shop.started == ["tool"]
+    await shop.compose(*RUN, "tool")
+    assert shop.started == ["db", "tool"]
+    await shop.compose("stop")
+    await shop.compose(*RUN, "tool")
+    assert shop.started == ["db", "tool"]
+
+    assert last_one_off(shop).node_id == shop.tasks("db")[0].node_id
+    assert [service.spec.name for service in shop._view.services] == ["shop_db"]
+    assert await shop.world.until(lambda: not any(task.one_off for task in shop._view.tasks), 30)
+
+
+@story
+async def test_down_ends_a_service_before_those_that_it_needs(shop):
+    await shop.up(web="stubborn:1")
+    (db,) = shop.tasks("db")
+    webs, left = shop.tasks("web"), []
+    note = shop.world.invariants.task_stopping
+
+    def task_stopping(host, task_id):
+        if task_id == db.id:
+            left.extend(t.id for t in webs if t.id in shop.world.hosts[t.node_id].engine.running_task_ids())
+        note(host, task_id)
+
+    shop.world.invariants.task_stopping = task_stopping
+    await shop.compose("down")
+
+    assert (shop.stopped, left) == (["web", "web", "db"], [])
+
+
+@story
+async def test_down_of_a_service_takes_those_that_depend_on_it(shop):
+    await shop.up(cache="ok:1")
+
+    assert "which kills shop_db after 10s" in await shop.compose("down", "-t", "60", "db", status=1)
+    await shop.compose("down", "-t", "10", "migrate")
+
+    assert sorted(service.spec.name for service in shop._view.services) == ["shop_cache", "shop_db"]
+
+
+@story
+async def test_a_service_that_runs_to_completion_does_not_inherit_a_health_check(shop):
+    await shop.up("migrate")
+
+    checks = [shop.spec(key).task_template.container_spec.healthcheck.test for key in ("migrate", "web")]
+    assert (checks, shop.started) == ([["NONE"], []], [])
+
+
+@story
+async def test_rollback_refuses_to_go_back_to_a_removed_service(shop):
+    shop.services["web"]["environment"] = {"QUEUE": "redis://redis:6379"}
+    await shop.up(redis="ok:1")
+    del shop.services["redis"]
+    shop.services["web"]["environment"] = {"QUEUE": "redis://cache:6379"}
+    await shop.up("--remove-orphans", cache="ok:1")
+
+    refusal = await shop.compose("rollback", status=1)
+
+    assert "shop_web would need shop_redis, which was removed" in refusal
+    assert not shop.started
+    await shop.run(*refusal.split('"')[-2].split()[1:])
+    assert shop.spec("web").task_template.container_spec.env == ["QUEUE=redis://redis:6379"]

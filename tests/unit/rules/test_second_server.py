@@ -1,0 +1,48 @@
+"""Which one-off commands count as a second server on a service's data."""
+
+import shlex
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.rules.second_server import starts_second_server
+
+
+def a_spec(name, image, args=""):
+    container = pb.ContainerSpec(image=image, args=shlex.split(args))
+    return pb.ServiceSpec(name=name, task_template=pb.TaskSpec(container_spec=container))
+
+
+def a_request(line):
+    return pb.RunTaskRequest(spec=pb.ExecSpec(command=shlex.split(line)))
+
+
+@pytest.mark.parametrize(
+    ("line", "is_server"),
+    [
+        ("", True),
+        ("-c fsync=off", True),
+        ("app web --port 81", True),
+        ("postgres --single", True),
+        ("docker-entrypoint.sh /usr/sbin/mariadbd --skip-grant-tables", True),
+        ("gosu postgres pg_ctl start", True),
+        ("su postgres -c 'pg_ctl start'", True),
+        ("sh -c 'cd /data && A=/b exec redis-server'", True),
+        ("app admin user create", False),
+        ("chown -R postgres /data", False),
+        ("gosu postgres psql -U postgres", False),
+        ("sh", False),
+    ],
+)
+def test_a_command_beside_its_own_service(line, is_server):
+    spec = a_spec("app", "app:1", "app web")
+
+    assert starts_second_server(a_request(line), spec, spec) == is_server
+
+
+@pytest.mark.parametrize(
+    ("image", "args", "is_server"),
+    [("db:2@sha256:1", "", True), ("db:1", "dump", False), ("backup:1", "", False), ("x", "mongod", True)],
+)
+def test_another_service_on_the_same_data(image, args, is_server):
+    assert starts_second_server(a_request(""), a_spec("tool", image, args), a_spec("db", "db:1")) == is_server
