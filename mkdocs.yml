@@ -74,6 +74,7 @@ nav:
   - Reference:
       - reference/services.md
       - reference/compose.md
+      - reference/compose-commands.md
       - reference/routes.md
       - reference/certificates.md
       - reference/network.md

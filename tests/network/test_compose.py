@@ -157,7 +157,9 @@ def test_a_projects_daily_work(lab, tmp_path):
     inside("db", "echo row >/data/rows")
     inside("web", "echo upload >/site/upload")
 
-    assert inside("db", "busybox cat /data/rows; busybox touch /data/x || echo no", "run") == "row\nno"
+    assert (
+        inside("db", "busybox cat /data/rows; busybox touch /data/x && echo written", "run") == "row\nwritten"
+    )
 
     (tmp_path / "site/index").write_text("two")
     compose("up", "--pull", "never")

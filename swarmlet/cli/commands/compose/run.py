@@ -165,7 +165,7 @@ def _dependencies(stack: Stack, key: str) -> list[str]:
 def _start(
     client: Client, application: Application, stack: Stack, swarm: Swarm, flags: Mapping[str, Any]
 ) -> None:
-    """Starts the services of `stack` that are stopped, and deploys those that are missing. The others stay."""
+    """Starts the stack's stopped services, and deploys the missing ones. The others stay."""
     deployed = {service.spec.name: service for service in swarm.services}
     present = {key: deployed[spec.name] for key, spec in stack.services.items() if spec.name in deployed}
     listed = result_of(
