@@ -64,6 +64,10 @@ def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
     return next((mark for mark in node.description.volumes.superseded if mark.name == name), None)
 
 
+def reported_folder(node: pb.Node, name: str) -> pb.ProjectFolder | None:
+    return next((folder for folder in node.description.volumes.folders if folder.name == name), None)
+
+
 def unwritten_folders(inventories: Iterable[pb.VolumeInventory]) -> set[str]:
     """Returns the project folders that hold nothing but the project's files on all of these nodes.
 
