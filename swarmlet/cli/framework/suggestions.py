@@ -82,18 +82,6 @@ _FLAG_HABITS: Mapping[str, Sequence[str]] = {
 }
 """By the names of flags in Docker's other commands; the first one that the command has is suggested."""
 
-_COMPOSE_FLAGS: Mapping[str, str] = {
-    "-t --timeout": "set stop_grace_period in the file; --wait-timeout limits this command",
-    "-p -P --publish --service-ports -v --volume --name": 'set it in the file, and run "swarmlet compose up"',
-    "-d --detach": "a one-off task ends with this command; use a job, or exec --detach",
-    "--build": 'run "swarmlet compose up" first: this command uses what is deployed',
-    "--build-arg": "set build.args in the file",
-    "--rmi": "nodes remove unused images themselves",
-    "--abort-on-container-exit --exit-code-from --attach": 'use "swarmlet compose run" or "logs --follow"',
-    "--no-recreate --no-start": "use --dry-run to see what changes, or --scale SERVICE=0",
-}
-"""For flags of Compose that a command below `compose` does not have."""
-
 _MISSING = (
     re.compile(r"\b(?:no such )?(service|node|stack|network|secret|config) (\S+) not found"),
     re.compile(r"\bno such (?:task or )?(service|node|stack|network|secret|config): (\S+)"),
@@ -136,11 +124,14 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
 def for_flag(ctx: click.Context, name: str) -> str:
     """A line about the flag that was meant by `name`, or nothing."""
     flags = _flags(ctx.command)
-    if ctx.parent is not None and ctx.parent.command.name == "compose":
-        if name in _flags(ctx.parent.command) and ctx.command.name != "run":
-            return f"{name} belongs before the command: swarmlet compose {name} ... {ctx.command.name}\n"
-        if hint := next((text for names, text in _COMPOSE_FLAGS.items() if name in names.split()), ""):
+    parent = ctx.parent.command if ctx.parent is not None else ctx.command
+    if "compose" in (ctx.command.name, parent.name):
+        from swarmlet.cli.commands.compose.hints import hint_for
+
+        if hint := hint_for(str(ctx.command.name), name):
             return f"Instead: {hint}\n"
+        if parent.name == "compose" and name in _flags(parent):
+            return f"{name} belongs before the command: swarmlet compose {name} ... {ctx.command.name}\n"
     for meant in (f"{name}-add", *_FLAG_HABITS.get(name, ())):
         if meant in flags:
             return _did_you_mean(meant)

@@ -1,6 +1,7 @@
 """Builds a stack's images with the user's own `docker build`, pushes them, and puts them into its specs.
 
-All images are built before the first is pushed, and all are pushed before any service changes.
+All images are built before the first is pushed, and all are pushed before any service changes. An image
+for another platform than the user's engine has gets a tag of its own, as the user runs the one with its name.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
     """
     platforms = node_platforms(client)
     images = {key: with_tag(stack.images[key]) for key in stack.builds}
+    own_platform = _docker_output("version", "--format={{.Server.Os}}/{{.Server.Arch}}").strip()
     built: dict[str, list[Variant]] = {}
     with ExitStack() as files:
         for key in _build_order(stack.builds):
@@ -43,19 +45,68 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
             if image in built:
                 continue
             if given.get("no_build"):
-                built[image] = usable_variants(image, files.enter_context(saved_image(image)), platforms)
+                built[image] = _local_variants(image, platforms, files)
                 continue
             built[image] = []
             build = _with_images(key, stack)
             for platform in _platforms_of(key, build, platforms):
-                _build(key, build, image, platform, quiet=given["quiet"])
-                saved = files.enter_context(saved_image(image))
+                is_foreign = _without_variant(platform) != (own_platform or _without_variant(platform))
+                tag = _foreign_tag(image, platform) if is_foreign else image
+                section = _for_foreign_platform(key, build, stack, platform) if is_foreign else build
+                _build(key, section, tag, platform, quiet=given["quiet"])
+                saved = files.enter_context(saved_image(tag))
                 built[image] += usable_variants(image, saved, [_without_variant(platform)])
         specs = {image: spec_of(image, variants) for image, variants in built.items()}
         if not given["dry_run"]:
             for image, variants in built.items():
                 push(client, image, specs[image], variants, display_for(quiet=given["quiet"]))
     return {spec.name for spec in stack.services.values() if _use_built(spec, specs)}
+
+
+def _docker_output(*arguments: str) -> str:
+    """Empty if the command fails; the build or `docker save` then says why."""
+    done = run_docker(arguments, stdin=subprocess.DEVNULL, capture_output=True)
+    return "" if done.returncode else done.stdout.decode(errors="replace")
+
+
+def _foreign_tag(image: str, platform: str) -> str:
+    return f"{with_tag(image)}-{_without_variant(platform).replace('/', '-')}"
+
+
+def _has_image(image: str) -> bool:
+    return bool(_docker_output("image", "inspect", "--format={{.Id}}", "--", image))
+
+
+def _for_foreign_platform(
+    key: str, build: Mapping[str, Any], stack: Stack, platform: str
+) -> Mapping[str, Any]:
+    """The build without further tags, and with that platform's images of the project as its bases."""
+    others = {image for image in stack.images.values() if image and image != stack.images[key]}
+    tags = {image: _foreign_tag(image, platform) for image in sorted(others)}
+    bases = {image: f"docker-image://{tag}" for image, tag in tags.items() if _has_image(tag)}
+    # A context with an image's name takes its place in FROM.
+    contexts = {image.removesuffix(":latest"): source for image, source in bases.items()}
+    for name, source in build["additional_contexts"].items():
+        contexts[name] = bases.get(source.removeprefix("docker-image://"), source)
+    return {**build, "tags": (), "additional_contexts": contexts}
+
+
+def _local_variants(image: str, platforms: Sequence[str], files: ExitStack) -> list[Variant]:
+    """The user's image, and for the platforms that it lacks, what was built for them earlier."""
+    tags = {platform: _foreign_tag(image, platform) for platform in platforms}
+    foreign = {platform: tag for platform, tag in tags.items() if _has_image(tag)}
+    saved = files.enter_context(saved_image(image)) if not foreign or _has_image(image) else None
+    own = saved.platforms if saved is not None else []
+    found = [
+        variant
+        for platform, tag in foreign.items()
+        if platform not in own
+        for variant in usable_variants(image, files.enter_context(saved_image(tag)), [platform])
+    ]
+    left = [platform for platform in platforms if platform in own or platform not in foreign]
+    if saved is not None and (not found or set(left) & set(own)):
+        found += usable_variants(image, saved, left)
+    return found
 
 
 def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:

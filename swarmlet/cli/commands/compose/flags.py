@@ -35,3 +35,8 @@ timeout_flag = click.option(
 def accepted(*switches: str) -> Callable[[Any], Any]:
     """Switches of Docker Compose that change nothing here. Each is given with its names: "-y --yes"."""
     return together(*(BoolFlag.option(*names.split(), **_WITHOUT_EFFECT) for names in switches))
+
+
+def accepted_with_value(*names: str) -> Callable[[Any], Any]:
+    """Flags of Docker Compose that take a value, and change nothing here."""
+    return together(*(click.option(name, multiple=True, **_WITHOUT_EFFECT) for name in names))

@@ -8,9 +8,15 @@ import click
 
 from swarmlet.cli import pb
 from swarmlet.cli.commands.compose import project
-from swarmlet.cli.commands.compose.flags import accepted, pull_flag, registry_auth_flag, timeout_flag
+from swarmlet.cli.commands.compose.flags import (
+    accepted,
+    accepted_with_value,
+    pull_flag,
+    registry_auth_flag,
+    timeout_flag,
+)
 from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
-from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, change_flags, rollback_flags
+from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, change_flags, ls, rollback_flags
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group, Lazy
@@ -27,7 +33,6 @@ _TASKS = "swarmlet.cli.commands.compose.tasks"
 _LAZY = {
     "cp": Lazy(_TASKS, "cp", "Copy a file or folder from a service's first task, or into all its tasks"),
     "exec": Lazy(_TASKS, "exec_command", "Execute a command in a running task of a service"),
-    "ls": Lazy("swarmlet.cli.commands.stack.group", "ls", "List stacks"),
     "run": Lazy(_TASKS, "run", "Run a command in a one-off task of a service, as the files have it"),
 }
 
@@ -38,6 +43,8 @@ _LAZY = {
 @click.option("--profile", "profiles", multiple=True, metavar="strings", help="Enable a profile")
 @click.option("--project-directory", default="", metavar="string", help="Base folder of relative paths")
 @click.option("-p", "--project-name", default="", metavar="string", help="Name of the project and its stack")
+@accepted("--all-resources")
+@accepted_with_value("--ansi", "--parallel", "--progress")
 def compose(**_: Any) -> None:
     """Deploy the Compose project of a folder"""
 
@@ -62,6 +69,10 @@ def compose(**_: Any) -> None:
 )
 @wait_timeout_flag
 @registry_auth_flag
+@accepted(
+    "--menu", "--no-color", "--no-log-prefix", "--quiet-build", "--quiet-pull", "--timestamps", "-y --yes"
+)
+@accepted_with_value("--no-attach")
 @click.pass_obj
 def up(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Deploy the project as a stack, with the meaning that Docker Compose gives its files
@@ -139,9 +150,16 @@ def pull(options: GlobalOptions, /, args: tuple[str, ...], ignore_pull_failures:
 @BoolFlag.option("--pull", help="Look for newer versions of the base images")
 @BoolFlag.option("--push", help="Push the images to the nodes")
 @quiet_flag
+@BoolFlag.option("--with-dependencies", help="Also build the services that the named ones depend on")
 @click.pass_obj
 def build(
-    options: GlobalOptions, /, args: tuple[str, ...], push: bool, quiet: bool, **switches: bool
+    options: GlobalOptions,
+    /,
+    args: tuple[str, ...],
+    push: bool,
+    quiet: bool,
+    with_dependencies: bool,
+    **switches: bool,
 ) -> None:
     """Build the images of services for the nodes' platforms, and change no service"""
     from swarmlet.cli.images.build import build_images
@@ -150,7 +168,7 @@ def build(
 
     application = project.read(args)
     application.project.findings.check()
-    keys = args or application.project.section("services")
+    keys = args if args and not with_dependencies else application.project.section("services")
     stack = with_builds(Stack(application.origin.name, (), (), (), (), {}, {}), application, keys)
     for section in stack.builds.values():
         section |= {name: True for name, is_on in switches.items() if is_on}
@@ -164,6 +182,7 @@ def build(
     type=Flag("string", Choice("format", "yaml", "json")),
     help='Format of the output ("yaml", "json") (default "yaml")',
 )
+@BoolFlag.option("--networks", help="Print the names of the networks")
 @BoolFlag.option("-q", "--quiet", help="Only validate the files")
 @BoolFlag.option("--services", help="Print the names of the services")
 @BoolFlag.option("--volumes", help="Print the names of the volumes")
@@ -181,6 +200,12 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
     warn(project.warnings_of(found))
     if quiet:
         return
+    if sections["networks"]:
+        used = (
+            each.get("networks") or ["default"] for each in services.values() if "network_mode" not in each
+        )
+        click.echo("".join(f"{name}\n" for name in sorted(set().union(*used))), nl=False)
+        return
     if section := next((name for name, is_chosen in sections.items() if is_chosen), None):
         click.echo("".join(f"{name}\n" for name in found.section(section)), nl=False)
         return
@@ -188,16 +213,29 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
     click.echo(json.dumps(escaped(content), indent=2) + "\n" if form == "json" else dump(content), nl=False)
 
 
+@compose.command("ls")
+@accepted("-a --all")
+@format_flag
+@BoolFlag.option("-q", "--quiet", help="Only display names")
+@click.pass_context
+def list_projects(ctx: click.Context, /, template: str | None, quiet: bool) -> None:
+    """List stacks"""
+    ctx.invoke(ls, template="{{.Name}}" if quiet else template)
+
+
 @compose.command("ps", **_SERVICES)
 @BoolFlag.option("-a", "--all", "everything", help="Also show tasks that were replaced")
 @filter_flag
 @format_flag
 @task_flags
+@accepted("--orphans")
+@BoolFlag.option("--services", "only_services", help="Only display the names of the services")
 @click.pass_obj
 def ps(
     options: GlobalOptions, /, args: tuple[str, ...], filters: tuple[str, ...], everything: bool, **given: Any
 ) -> None:
     """List the project's tasks"""
+    from swarmlet.api.taskstate import is_running
     from swarmlet.cli.output.tasks import write_tasks
 
     name = project.name()
@@ -210,15 +248,23 @@ def ps(
         last = {(task.service_id, task.slot or task.node_id): task.id for task in by_age}.values()
         shown = {*last, *(task.id for task in tasks if task.desired_state <= pb.TASK_STATE_RUNNING)}
         tasks = [task for task in tasks if task.id in shown]
-    write_tasks(client, tasks, **given)
+    if given.pop("only_services"):
+        running = (task for task in tasks if everything or is_running(task))
+        keys = {task.service_name.removeprefix(f"{name}_") for task in running}
+        click.echo("".join(f"{key}\n" for key in sorted(keys)), nl=False)
+    else:
+        write_tasks(client, tasks, **given)
 
 
 @compose.command("logs", **_SERVICES)
 @log_flags
+@accepted("--no-color")
+@BoolFlag.option("--no-log-prefix", help="The same as --raw")
 @click.pass_obj
 def logs(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Fetch the logs of the project's services"""
     name = project.name()
+    given["raw"] |= given["no_log_prefix"]
     request = pb.ServiceLogsRequest(options=log_options(given))
     client = options.connect()
     services = project.services(client, name, args)

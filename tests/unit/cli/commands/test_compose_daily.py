@@ -1,5 +1,9 @@
 """The commands of `compose` beside `up`, against the real Control."""
 
+import contextlib
+import io
+import subprocess
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -162,3 +166,83 @@ def test_pull_fails_if_a_tag_has_a_newer_image_and_changes_nothing(shop, monkeyp
 
     assert (result.exit_code, shop.versions()) == (1, before)
     assert '"swarmlet compose up --pull always" deploys web@sha256:1' in result.stderr
+
+
+def test_pull_fails_if_the_registry_cannot_be_asked(shop, monkeypatch):
+    shop.runtime = "docker"
+    away = lambda images: {i: PinnedImage(f"{i}:latest", reason="away", is_unreachable=True) for i in images}  # noqa: E731
+    monkeypatch.setattr("swarmlet.cli.images.resolve.pin_all", away)
+
+    result = shop.run("compose", "pull", "web")
+
+    assert result.exit_code == 1
+    assert "cannot tell whether service shop_web has a newer image: away" in result.stderr
+    assert shop.run("compose", "pull", "--ignore-pull-failures").exit_code == 0
+
+
+def test_cp_makes_no_setuid_or_setgid_file(shop, monkeypatch):
+    def send_archive(_connection, file):
+        with tarfile.open(fileobj=file, mode="w") as archive:
+            member = tarfile.TarInfo("./tool")
+            member.mode, member.size = 0o6755, 4
+            archive.addfile(member, io.BytesIO(b"data"))
+        return 0
+
+    monkeypatch.setattr(tasks.Connection, "run", send_archive)
+
+    assert shop.run("compose", "cp", "web:/bin/tool", "copy").exit_code == 0
+    assert (Path("copy").stat().st_mode & 0o6100, Path("copy").read_text()) == (0o100, "data")
+
+
+def test_run_takes_volumes_but_writes_nothing_to_this_computer(shop, requests):
+    Path("seed.sql").write_text("rows")
+
+    refused = shop.run("compose", "run", "-v", "./out:/out", "web", "ls")
+    shop.run("compose", "run", "-v", "./seed.sql:/seed.sql:ro", "-v", "own:/own", "-l", "a=b", "web", "ls")
+
+    assert "add :ro to send the files" in refused.stderr
+    (container,) = (each.service_spec.task_template.container_spec for each in requests)
+    assert shop.view.configs.get(container.configs[0].config_id).spec.data == b"rows"
+    assert (container.mounts[-1].source, container.labels["a"]) == ("shop_own", "b")
+
+
+def test_listings_take_the_flags_of_compose(shop):
+    assert shop.run("compose", "--ansi", "never", "ls", "-a", "-q").stdout == "shop\n"
+    assert shop.run("compose", "ps", "--services").stdout == "db\nweb\n"
+    assert shop.run("compose", "config", "--networks").stdout == "default\n"
+
+
+def test_down_names_the_paths_that_stay_and_projects_of_other_names(shop):
+    assert "Deployed under other names: shop" in shop.run("compose", "-p", "renamed", "down").stderr
+    assert "Keeping the node's path /srv/wal" in shop.run("compose", "down").stdout
+
+
+def test_start_names_a_service_that_is_scaled_to_zero(shop):
+    shop.run("service", "scale", "-d", "shop_web=0")
+
+    assert "shop_web is scaled to 0" in shop.run("compose", "start").stderr
+
+
+def test_a_build_for_another_platform_leaves_the_local_images_alone(cluster, monkeypatch):
+    write(Path(), {"compose.yaml": BUILDS})
+    builds = {}
+
+    def run_docker(arguments, **_):
+        if arguments[0] == "build":
+            builds[next(each for each in arguments if each.startswith("--tag="))[6:]] = arguments
+        status = int(arguments[0] == "image" and arguments[-1] not in builds)
+        return subprocess.CompletedProcess(arguments, status, b"linux/arm64\n")
+
+    monkeypatch.setattr(build, "run_docker", run_docker)
+    monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/amd64"])
+    monkeypatch.setattr(build, "saved_image", contextlib.nullcontext)
+    monkeypatch.setattr(build, "usable_variants", lambda *_: [])
+
+    assert cluster.run("compose", "build", "--quiet", "tool").exit_code == 0
+
+    assert list(builds) == ["shop-base:latest-linux-amd64", "shop-tool:latest-linux-amd64"]
+    contexts = {
+        f"--build-context={name}=docker-image://shop-base:latest-linux-amd64"
+        for name in ("common", "shop-base")
+    }
+    assert contexts <= set(builds["shop-tool:latest-linux-amd64"])

@@ -1,0 +1,114 @@
+"""The commands of `compose` beside `up`, on two hosts with engines, while the files are edited."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.e2e.conftest import running_hosts
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
+
+PROJECT = """
+name: shop
+x-quick: &quick
+  image: "base:1"
+  pull_policy: never
+  stop_grace_period: 20s
+  deploy: {update_config: {monitor: 500ms}}
+services:
+  db:
+    <<: *quick
+    command: [sh, -c, "trap exit TERM; busybox httpd -p 80 -h /data; busybox sleep 3600 & wait"]
+    volumes: ["data:/data"]
+  app:
+    <<: *quick
+    command: sh /app.sh
+    depends_on: [db]
+    environment: {V: "${V:?}"}
+    volumes: ["./app.sh:/app.sh:ro", "./conf:/conf:ro", "./site:/site", "log:/log"]
+  migrate:
+    <<: *quick
+    image: "checked:1"
+    command: busybox sleep 4
+    profiles: [checked]
+  worker:
+    <<: *quick
+    image: "checked:1"
+    command: busybox sleep 3600
+    stop_grace_period: 1s
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    profiles: [checked]
+volumes: {data: , log: }
+"""
+APP = """
+address=$(busybox nslookup -type=a db | busybox awk '/^Name:/ {n = 1} /^Address/ && n {print $NF; exit}')
+fetch() { busybox timeout 5 busybox wget -q -O - "http://$address/row"; }
+[ "$1" != fetch ] || { fetch; exit; }
+trap 'busybox sleep 3; fetch >/log/last; exit' TERM
+busybox sleep 3600 & wait
+"""
+STATE = "echo $V $(busybox cat /conf /site/index)"
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with running_hosts("--managers", "1", "--workers", "1", images=["base:1"]) as lab:
+        yield lab
+
+
+@pytest.fixture
+def compose(lab, tmp_path):
+    (tmp_path / "site").mkdir()
+    for name, text in {"compose.yaml": PROJECT, "app.sh": APP, ".env": "V=1"}.items():
+        (tmp_path / name).write_text(text)
+    edit(tmp_path, "one")
+
+    def run(*words, **options):
+        return lab.swarmlet("compose", "--project-directory", str(tmp_path), *words, timeout=180, **options)
+
+    yield run
+    run("down")
+
+
+def edit(directory, text):
+    for name in ("conf", "site/index"):
+        (directory / name).write_text(text + "\n")
+
+
+def test_run_restart_and_down_follow_the_files(compose, tmp_path):
+    compose("up", "db")
+    compose("run", "db", "sh", "-c", "echo saved >/data/row")
+    compose("down")
+    assert compose("run", "app", "sh", "/app.sh", "fetch") == "saved\n"
+
+    compose("up")
+    edit(tmp_path, "two")
+    (tmp_path / ".env").write_text("V=2")
+    assert compose("run", "app", "sh", "-c", STATE) == "2 two two\n"
+    output = compose("exec", "app", "sh", "-c", STATE, errors=True)
+    assert "(app: mounted files, variables)" in output
+
+    (tmp_path / ".env").write_text("V=1")
+    compose("restart", "app")
+    assert compose("exec", "app", "sh", "-c", STATE, errors=True) == "1 two two\n"
+
+    compose("exec", "app", "busybox", "rm", "/log/last")
+    compose("down")
+    assert compose("run", "--no-deps", "app", "busybox", "cat", "/log/last") == "saved\n"
+
+
+def test_an_images_health_check_ends_no_migration_and_is_named_for_a_worker(lab, compose):
+    dockerfile = 'FROM base:1\nHEALTHCHECK --interval=1s --retries=1 CMD ["busybox", "false"]\n'
+    for host in ("manager1", "worker1"):
+        engine = {"DOCKER_HOST": f"unix://{lab.directory / host / 'docker.sock'}", "DOCKER_BUILDKIT": "0"}
+        command = ["docker", "build", "--tag=checked:1", "-"]
+        subprocess.run(
+            command, input=dockerfile.encode(), env=os.environ | engine, check=True, capture_output=True
+        )
+
+    output = compose("up", "--wait-timeout=30s", "worker", fails=True)
+
+    assert "shop_migrate: complete" in output
+    assert "the health check is the image's" in output
+    assert "healthcheck: {disable: true}" in output
