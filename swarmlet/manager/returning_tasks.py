@@ -94,6 +94,11 @@ def _plan_service(s: PlanContext, plan: Plan) -> Iterator[Edit | None]:
 
 
 def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
+    """Decides about one task that may return.
+
+    It is given up as soon as it is certain that it cannot return, even while its node is still down. It is
+    reinstated only once its node is back and has had the time to report. In between, it waits.
+    """
     node = s.node(task.node_id)
     slot = s.view.tasks.find("slot", slot_key(task))
     later = [other for other in slot if age_order(other) > age_order(task)]
@@ -103,7 +108,8 @@ def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
     if is_terminal(task.status.state):
         # The restart policy has to see a success, or a migration that ended during the gap would run again.
         has_succeeded = task.status.state == pb.TASK_STATE_COMPLETE and not started
-        return _Verdict.REINSTATE if has_succeeded and not s.revision.is_outdated(task) else _Verdict.GIVE_UP
+        is_current = not s.revision.is_outdated(task)
+        return _Verdict.REINSTATE if has_succeeded and is_current else _Verdict.GIVE_UP
     if s.node_fit(task) is NodeFit.LOST:
         return _Verdict.WAIT
     if not _is_wanted(s, task, slot, started):
@@ -113,6 +119,7 @@ def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
     if not is_over(reports_due, REPORT_DELAY, s.now):
         plan.requeue_at(reports_due)
         return _Verdict.WAIT
+    # A task that is still starting does not displace a stand-in that serves already.
     is_behind = task.status.state < pb.TASK_STATE_RUNNING and any(map(is_running, later))
     return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
 
@@ -138,6 +145,7 @@ def _is_superseded(
     # the two tasks would write side by side.
     if started and not all(may_run_twice(s.view, each) for each in (task, *started)):
         return True
+    # Without data, a healthy stand-in keeps the place only after the window. A failing one never does.
     if not any(is_running(other) and s.is_healthy(other) for other in started):
         return False
     window_end = time_of(task.node_lost_at) + RETURN_WINDOW

@@ -96,12 +96,18 @@ class VolumeClaims:
 
 
 def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
-    """Claims a pinned volume where it is in use, if that is on one node."""
+    """Claims a pinned volume where it is in use, if that is on one node.
+
+    If tasks use it on several nodes, each has other data, and only a user can say which is the right one.
+    """
     nodes: defaultdict[VolumeKey, set[str]] = defaultdict(set)
     pinned: set[VolumeKey] = set()
     for task in view.tasks.find("local_volume", name):
-        for key in claimable_keys(view, task) if is_serving(view, task) else ():
+        if not is_serving(view, task):
+            continue
+        for key in claimable_keys(view, task):
             nodes[key].add(task.node_id)
+            # `_gather_folder` claims a project's folder, and only once it has data.
             is_volume = key.name == name and name not in folder_names(task.spec.container_spec)
             if is_volume and is_pinned(view, placement_of(view, task)):
                 pinned.add(key)
@@ -117,7 +123,9 @@ def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
     """
     for task in filter(is_desired, view.tasks.find("local_volume", path)):
         placement = placement_of(view, task)
-        for key in claimable_keys(view, task) if placement.pin_volumes else ():
+        if not placement.pin_volumes:
+            continue
+        for key in claimable_keys(view, task):
             if key.name != path or claim_of(view, key) is not None:
                 continue
             # A task that still runs takes a released path back, as it does a volume.
@@ -131,7 +139,9 @@ def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
 def _new_uses(view: Tables, name: str) -> Iterator[Edit]:
     """Lists in the claims the tasks that have their node already. The scheduler lists all others."""
     claims = {c.spec.node_id: c for c in view.volume_claims.find("name", name) if not c.spec.released}
-    for task in filter(is_desired, view.tasks.find("local_volume", name)) if claims else ():
+    if not claims:
+        return
+    for task in filter(is_desired, view.tasks.find("local_volume", name)):
         claim = claims.get(task.node_id)
         if claim is not None and missing_uses(view, claim, task):
             key = VolumeKey(name, claim.spec.replica)
@@ -146,33 +156,44 @@ def _ended_uses(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
     running = {task.node_id for task in writers if is_running(task)}
     for claim in view.volume_claims.find("name", name):
         node = view.nodes.get(claim.spec.node_id)
-        # While its node is lost, the claim's time of update tells which namesake has joined since.
-        if not claim.uses or node is None or node.status.state != pb.NODE_STATE_READY or is_moving(claim):
+        if node is None or node.status.state != pb.NODE_STATE_READY:
+            # The claim is not written now: `_follow_rejoined_host` needs the time of its last update.
             continue
+        if not claim.uses or is_moving(claim):
+            continue
+        # A task without a node may be about to get this one.
+        has_writer = node.id in awaited or "" in awaited
         if claim.HasField("unused_since"):
-            yield from [_set_unused(claim.id, None)] if node.id in running else ()
-        elif awaited.isdisjoint({"", node.id}):
+            if node.id in running:
+                yield _set_unused(claim.id, None)
+        elif not has_writer:
             yield _set_unused(claim.id, now)
 
 
 def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
-    """Claims the only copy of a project's folder that has data, and stops the tasks on copies without any.
+    """Claims a project's folder on the one node where it has data, and brings its other users there.
 
-    Replicas that may write on several nodes keep their own copies.
+    Under Compose, all containers see one folder. Here they may run on any node while it has only the
+    project's files. After the first write, tasks on other nodes would miss that data, so they are replaced.
+    If several nodes have data in the folder, nothing is claimed: each choice would hide some of it.
     """
     key = VolumeKey(name)
     users = [task for task in users_of(view, key) if name in folder_names(task.spec.container_spec)]
     users = [task for task in users if is_desired_up(task) and not task.one_off]
     if not users or len(written := written_copies(view, name)) != 1:
         return
-    claim, node = claim_of(view, key), written[0]
+    node = written[0]
+    elsewhere = [task for task in users if task.node_id != node.id]
+    claim = claim_of(view, key)
     if claim is None:
-        if len(view.volume_claims) < CLAIMS_MAX and not any(
-            task.node_id != node.id and has_replicas(view, task) and _may_write(task, name) for task in users
-        ):
+        # Replicas that may write on several nodes each keep the folder of their own node.
+        has_spread_writers = any(has_replicas(view, task) and _may_write(task, name) for task in elsewhere)
+        if not has_spread_writers and len(view.volume_claims) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), node.id)
     elif claim.spec.node_id == node.id and not is_moving(claim):
-        for task in (task for task in users if task.node_id != node.id and is_serving(view, task)):
+        for task in elsewhere:
+            if not is_serving(view, task):
+                continue
             # One that runs once, such as a migration, would not be replaced.
             runs_once = task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
             is_replaced = not (runs_once or task.HasField("job_iteration")) and may_follow(view, task, node)
@@ -185,44 +206,66 @@ def _may_write(task: pb.Task, name: str) -> bool:
 
 
 def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
-    spec, node = claim.spec, view.nodes.get(claim.spec.node_id)
-    key = VolumeKey(spec.name, spec.replica)
+    """Brings one claim in line with what the nodes report.
+
+    Without its claim, a volume's next task may start anywhere. So a claim is removed only when it is certain
+    that it protects nothing. A silent node, or an incomplete inventory, gives no such certainty.
+    """
+    spec = claim.spec
+    node = view.nodes.get(spec.node_id)
     is_there = node is not None and spec.name in node.description.volumes.names
     is_absent = not is_there and (node is None or node.description.volumes.is_complete)
     if is_moving(claim):
         return None
     if is_path(spec.name) and node is not None and is_shared(node, spec.name):
-        # The node had not reported that mount yet, or the user has moved the data there. A user's claim
-        # says that a new path has the data, which matters until a task has used it.
-        return _remove(claim) if claim.uses or not claim.HasField("chosen_at") else None
+        # A shared path needs no claim. The node had not reported that mount yet, or the user has moved the
+        # data there. But a user's claim says that a new path has the data, until a task has used it.
+        awaits_first_use = claim.HasField("chosen_at") and not claim.uses
+        return None if awaits_first_use else _remove(claim)
     if is_path(spec.name) and spec.released:
-        # It keeps the slots' earlier tasks from leading the next ones to that node.
+        # While the swarm remembers tasks on that node, they would lead the next ones back there.
         earlier = view.tasks.find("local_volume", spec.name)
-        return None if any(task.node_id == spec.node_id for task in earlier) else _remove(claim)
+        is_remembered = any(task.node_id == spec.node_id for task in earlier)
+        return None if is_remembered else _remove(claim)
     if spec.released:
-        # It keeps the next task from waiting for that copy, and from taking another one unasked.
-        return _remove(claim) if is_absent and not view.nodes.count("volume", spec.name) else None
+        # While any node has the volume, the released claim is needed. It keeps the next task from waiting
+        # for the former node, and from taking another node's older data unasked.
+        is_nowhere = is_absent and not view.nodes.count("volume", spec.name)
+        return _remove(claim) if is_nowhere else None
     if node is None or node.status.state != pb.NODE_STATE_READY:
-        namesakes = [
-            other
-            for other in view.nodes.find("hostname", spec.hostname)
-            if other.status.state == pb.NODE_STATE_READY
-            and spec.name in other.description.volumes.names
-            # A machine that has had the same name all along is another one.
-            and other.created_at.ToNanoseconds() > claim.updated_at.ToNanoseconds()
-        ]
-        return _claim(key, claim, namesakes[0].id) if len(namesakes) == 1 else None
+        return _follow_rejoined_host(view, claim)
     if claim.has_data:
         return None
+
+    # The scheduler has made this claim for a task that had not started yet.
     users = [task for task in view.tasks.find("local_volume", spec.name) if task.node_id == node.id]
     if is_there or any(task.HasField("running_since") for task in users):
-        return _claim(key, claim, node.id)
-    # No task got as far as making the volume.
-    return _remove(claim) if is_absent and not any(map(is_occupying, users)) else None
+        return _claim(VolumeKey(spec.name, spec.replica), claim, node.id)
+    # No task got as far as making the volume, and none is still trying.
+    is_abandoned = is_absent and not any(map(is_occupying, users))
+    return _remove(claim) if is_abandoned else None
+
+
+def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
+    """Gives a lost node's claim to the same host under a new id, if that host still has the volume."""
+    spec = claim.spec
+    rejoined = []
+    for other in view.nodes.find("hostname", spec.hostname):
+        has_volume = (
+            other.status.state == pb.NODE_STATE_READY and spec.name in other.description.volumes.names
+        )
+        # A machine that has had the same name all along is another one.
+        has_joined_since = other.created_at.ToNanoseconds() > claim.updated_at.ToNanoseconds()
+        if has_volume and has_joined_since:
+            rejoined.append(other)
+    if len(rejoined) != 1:
+        return None
+    return _claim(VolumeKey(spec.name, spec.replica), claim, rejoined[0].id)
 
 
 @edit
 def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id: str) -> None:
+    """Claims the volume for the node, unless a user or the scheduler has changed the claim meanwhile."""
     node = tx.get(pb.Node, node_id)
     if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
         write_claim(tx, key, node, has_data=True)
@@ -244,7 +287,8 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
     task = tx.get(pb.Task, task_id)
     if task is None or not (volumes := unadopted(task)):
         return
-    view, node = tx.view, tx.get(pb.Node, task.node_id)
+    view = tx.view
+    node = tx.get(pb.Node, task.node_id)
 
     def rank(each: pb.Task) -> tuple[bool, object]:
         return each.HasField("running_since"), age_order(each)

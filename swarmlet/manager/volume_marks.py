@@ -1,7 +1,8 @@
 """Makes the marks on the nodes' volumes agree with the claims: sets pending ones, and removes voided ones.
 
-A mark is stored beside a copy's data and says that another copy has superseded it. A claim can move while
-its former node is unreachable, so it keeps the mark as pending until that node reports it.
+A mark is a file beside a volume's data, and says that another node has newer data. A claim can move while its
+former node is unreachable, so it keeps the mark as pending until that node reports it. A mark is voided when
+a user chooses the marked data after all, or when the move that set it has failed.
 """
 
 from __future__ import annotations
@@ -50,23 +51,27 @@ def _is_relevant(change: Change) -> bool:
 
 def _calls(view: Tables, claim: pb.VolumeClaim) -> Iterator[tuple[str, pb.VolumeCall]]:
     """The calls that the claim needs now, each with its node's id."""
-    name, node = claim.spec.name, view.nodes.get(claim.spec.node_id)
+    name = claim.spec.name
+    node = view.nodes.get(claim.spec.node_id)
     mark = reported_mark(node, name) if node is not None and can_mark(node) else None
     if mark is not None and mark.id in claim.voided_marks:
         yield claim.spec.node_id, pb.VolumeCall(name=name, unmark=mark.id)
-    # Until the claimed copy exists, nothing has superseded the former one.
-    for pending in claim.pending_marks if claim.has_data else ():
+    if not claim.has_data:
+        # Until the claimed node has the volume, nothing has superseded the former node's data.
+        return
+    for pending in claim.pending_marks:
         for former in nodes_of_pending(view, pending):
-            if can_mark(former) and not _has_mark_or_no_copy(former, pending.mark):
+            if can_mark(former) and not _needs_no_mark(former, pending.mark):
                 yield former.id, pb.VolumeCall(name=name, mark=pending.mark)
 
 
 def _is_set(view: Tables, pending: pb.PendingVolumeMark) -> bool:
     nodes = nodes_of_pending(view, pending)
-    return bool(nodes) and all(can_mark(node) and _has_mark_or_no_copy(node, pending.mark) for node in nodes)
+    return bool(nodes) and all(can_mark(node) and _needs_no_mark(node, pending.mark) for node in nodes)
 
 
-def _has_mark_or_no_copy(node: pb.Node, mark: pb.VolumeMark) -> bool:
+def _needs_no_mark(node: pb.Node, mark: pb.VolumeMark) -> bool:
+    """Whether the node reports the volume as marked, or certainly does not have it."""
     inventory = node.description.volumes
     if reported_mark(node, mark.name) is not None:
         return True

@@ -1,9 +1,11 @@
 """Carries out moves of volumes on the leader: stops the users, copies, verifies, and moves the claim.
 
-The claim names the source until the copy is verified and on the target's disk, and the target from then on.
-So whatever fails, tasks run on exactly one complete copy. A new leader copies again from the start.
+The claim names the source until the data is verified and on the target's disk, and the target from then on.
+So whatever fails, tasks run on exactly one complete volume. A new leader copies again from the start.
 The source is marked as superseded before the claim moves, so no restored state can start a task on it.
 The data passes through the leader, because agents only open connections to managers.
+
+A restore ends with a move too. Its data is on the target already, in a *filled* volume, so nothing is copied.
 """
 
 from __future__ import annotations
@@ -66,7 +68,8 @@ class _Move:
         self._agents = agents
         self._claim = claim
         self._key = VolumeKey(claim.spec.name, claim.spec.replica)
-        self._source, self._target = claim.spec.node_id, claim.move.target_node_id
+        self._source = claim.spec.node_id
+        self._target = claim.move.target_node_id
         self._now = now
         self._state = pb.VOLUME_MOVE_STATE_STOPPING
         self._copied_bytes = 0
@@ -98,7 +101,8 @@ class _Move:
 
     async def _prepare_target(self) -> None:
         """Does everything that comes before the claim moves."""
-        view, name = self._store.view, self._key.name
+        view = self._store.view
+        name = self._key.name
         await self._stop_users()
         mark = pb.VolumeMark(name=name, id=self._mark_id, successor=view.hostname(self._target))
         if self._filled:
@@ -112,7 +116,8 @@ class _Move:
             await complete_call(view, self._agents, self._source, pb.VolumeCall(name=name, mark=mark))
 
     async def _copy(self) -> None:
-        self._state, self._copied_bytes = pb.VOLUME_MOVE_STATE_COPYING, 0
+        self._state = pb.VOLUME_MOVE_STATE_COPYING
+        self._copied_bytes = 0
         inputs = InputPipe()
         checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         for ended in await first_of(self._read(inputs, checksum), self._write(inputs, checksum)):
@@ -122,13 +127,12 @@ class _Move:
         """Replaces them, whatever their restart policy: the scheduler keeps the new tasks waiting."""
         view = self._store.view
         with self._store.watching(lambda change: isinstance(change.current, (pb.Task, pb.Node))) as watcher:
-            while users := [
-                t for t in users_of(view, self._key) if t.node_id == self._source and is_occupying(t)
-            ]:
+            while users := self._users_on_source():
                 node = view.nodes.get(self._source)
                 if node is None or node.status.state == pb.NODE_STATE_DOWN:
-                    if self._filled and self._source != self._target:
-                        # Its data is not needed, and the orchestrator replaces its tasks.
+                    is_restore_elsewhere = bool(self._filled) and self._source != self._target
+                    if is_restore_elsewhere:
+                        # The source's data is not needed, and the orchestrator replaces its tasks.
                         return
                     raise FailedPrecondition(f"node {self._claim.spec.hostname} is down")
                 await self._store.batch(
@@ -139,6 +143,10 @@ class _Move:
                     if is_desired_up(task) and (service := view.services.get(task.service_id)) is not None
                 )
                 await watcher.changed()
+
+    def _users_on_source(self) -> list[pb.Task]:
+        users = users_of(self._store.view, self._key)
+        return [task for task in users if task.node_id == self._source and is_occupying(task)]
 
     async def _read(self, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
         """Ends only by an error: the move is over when the target says so."""
@@ -158,6 +166,7 @@ class _Move:
         await asyncio.Future()
 
     async def _write(self, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
+        """The target gives the data the volume's name only once both nodes have the same checksum."""
         call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=self._claim.move.labels))
         async with aclosing(self._call(self._target, call, inputs)) as responses:
             async for response in responses:
@@ -179,7 +188,8 @@ class _Move:
             claim = self._current(tx)
             if (claim.move.state, claim.move.copied_bytes) != (self._state, self._copied_bytes):
                 with tx.edit(claim) as changed:
-                    changed.move.state, changed.move.copied_bytes = self._state, self._copied_bytes
+                    changed.move.state = self._state
+                    changed.move.copied_bytes = self._copied_bytes
 
         while True:
             await asyncio.sleep(PROGRESS_SECONDS)
@@ -188,11 +198,13 @@ class _Move:
                 await self._store.update(report)
 
     def _finish(self, tx: Transaction) -> None:
-        claim, node = self._current(tx), tx.get(pb.Node, self._target)
+        claim = self._current(tx)
+        node = tx.get(pb.Node, self._target)
         if node is None:
             raise FailedPrecondition("the target node was removed")
         with tx.edit(claim) as changed:
-            changed.move.state, changed.move.copied_bytes = pb.VOLUME_MOVE_STATE_DONE, self._copied_bytes
+            changed.move.state = pb.VOLUME_MOVE_STATE_DONE
+            changed.move.copied_bytes = self._copied_bytes
             del changed.voided_marks[:]
         write_claim(tx, self._key, node, has_data=True)
 
@@ -206,6 +218,7 @@ class _Move:
         return is_moving(claim) and _attempt(claim) == _attempt(self._claim)
 
     async def _abort(self, reason: str) -> None:
+        """Ends the move with the claim still on the source, and removes what the target has received."""
         has_failed = False
 
         def fail(tx: Transaction) -> None:
@@ -214,8 +227,10 @@ class _Move:
             # The last step may have been committed although its answer was lost.
             if claim is not None and (has_failed := self._is_own_attempt(claim)):
                 with tx.edit(claim) as changed:
-                    changed.move.state, changed.move.error = pb.VOLUME_MOVE_STATE_FAILED, reason
+                    changed.move.state = pb.VOLUME_MOVE_STATE_FAILED
+                    changed.move.error = reason
                     if self._source != self._target:
+                        # The source may be marked already, but it still has the current data.
                         changed.voided_marks[:] = [self._mark_id]
 
         while True:
@@ -227,7 +242,7 @@ class _Move:
         if not has_failed:
             return
         log.warning("volume not moved", volume=self._key.name, reason=reason)
-        # Mostly there is nothing to remove. If the target is away, the next attempt replaces its copy.
+        # Mostly there is nothing to remove. If the target is away, the next attempt replaces what it has.
         await self._discard(pb.VolumeCall(name=self._key.name, move_id=self._claim.move.id, remove=True))
 
     async def _discard(self, removal: pb.VolumeCall) -> None:
@@ -237,5 +252,6 @@ class _Move:
     def _call(
         self, node_id: str, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput] | None = None
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        call.name, call.move_id = self._key.name, self._claim.move.id
+        call.name = self._key.name
+        call.move_id = self._claim.move.id
         return call_node(self._store.view, self._agents, node_id, call, inputs)

@@ -28,10 +28,12 @@ def shared_by_tasks(spec: pb.ServiceSpec) -> list[str]:
 def single_writer_refusal(spec: pb.ServiceSpec) -> str:
     """Why a single writer cannot have this spec; empty if it can. The spec's own setting does not count."""
     if is_global(spec.mode):
-        names, cause = written_volumes(spec.task_template), "a task on every node"
+        names = written_volumes(spec.task_template)
+        cause = "a task on every node"
         remedy = "use one replica"
     else:
-        names, cause = shared_by_tasks(spec), _concurrency(spec.mode)
+        names = shared_by_tasks(spec)
+        cause = _concurrency(spec.mode)
         remedy = "give each replica its own, such as data-{{.Task.Slot}}"
     if not names:
         return ""
@@ -90,7 +92,8 @@ def rerun_warning(spec: pb.ServiceSpec) -> str:
 
 def _concurrency(mode: pb.ServiceMode) -> str:
     """The setting that lets several tasks run on one node, in words; empty if there is none."""
-    replicated, job = mode.replicated, mode.replicated_job
+    replicated = mode.replicated
+    job = mode.replicated_job
     if _has_concurrent_runs(mode):
         return "concurrent runs"
     if replicated.autoscale.max > 1:

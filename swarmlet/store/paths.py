@@ -32,7 +32,11 @@ class PathLocation:
 
 
 def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement) -> PathLocation:
-    """Returns where the task's slot has the path. `placement` is that of its service."""
+    """Returns where the task's slot has the path. `placement` is that of its service.
+
+    The evidence is tried from the strongest to the weakest. What the slot itself has used comes first, then
+    what a user has chosen, and only then what other slots and services have under the same path.
+    """
     if own := view.volume_claims.find("use", (path, task.service_name, task.slot)):
         return PathLocation(claims=[min(own, key=lambda claim: claim.spec.replica)])
     claims = sorted(view.volume_claims.find("name", path), key=lambda claim: claim.spec.replica)
@@ -41,6 +45,8 @@ def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement)
     if not placement.pin_volumes:
         # Docker's meaning: the path is whatever the task's node has there, unless a user has named a node.
         return PathLocation(claims=chosen[:1])
+
+    # No claim lists the slot, but it may have written to the path before it was pinned.
     last = _last_writer(view, task, path)
     home = view.nodes.get(last.node_id) if last is not None else None
     at_home = [claim for claim in claims if home is not None and claim.spec.node_id == home.id]
@@ -51,7 +57,10 @@ def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement)
         return PathLocation(is_shared=True)
     if home is not None:
         return PathLocation(is_shared=True) if is_shared(home, path) else PathLocation(node_id=home.id)
-    if of_service := [c for c in fitting if any(use.service == task.service_name for use in c.uses)]:
+
+    # The slot has no data yet. It joins the other replicas of its service, or else the path's other users.
+    of_service = [claim for claim in fitting if any(use.service == task.service_name for use in claim.uses)]
+    if of_service:
         return PathLocation(claims=[of_service[task.slot % len(of_service)]])
     if fitting:
         return PathLocation(claims=fitting)
@@ -71,6 +80,7 @@ def path_key(view: Tables, task: pb.Task, path: str, placement: pb.Placement) ->
     if location.is_shared or not placement.pin_volumes:
         return None
     if path not in written_paths(task) and not _is_about_to_be_claimed(view, path):
+        # A task that only reads has no data there, and so makes no claim by itself.
         return None
     taken = {claim.spec.replica for claim in view.volume_claims.find("name", path)}
     return VolumeKey(path, next(number for number in count(SHARED) if number not in taken))
@@ -79,10 +89,12 @@ def path_key(view: Tables, task: pb.Task, path: str, placement: pb.Placement) ->
 def _may_follow(view: Tables, task: pb.Task, claim: pb.VolumeClaim, placement: pb.Placement) -> bool:
     """Whether a slot that has never used the path is meant to share that node's with its other users."""
     node = view.nodes.get(claim.spec.node_id)
-    if claim.spec.released or (node is not None and not node_matches(placement.constraints, node)):
+    is_excluded = node is not None and not node_matches(placement.constraints, node)
+    if claim.spec.released or is_excluded:
         return False
     siblings = sum(use.service == task.service_name for use in claim.uses)
-    return not 0 < placement.max_replicas <= siblings
+    is_full = 0 < placement.max_replicas <= siblings
+    return not is_full
 
 
 def _last_writer(view: Tables, task: pb.Task, path: str) -> pb.Task | None:

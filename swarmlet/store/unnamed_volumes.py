@@ -37,5 +37,6 @@ def inherited_by(view: Tables, task: pb.Task) -> list[pb.UnnamedVolume]:
     """The volumes that a new task mounts: one for each path that its spec gives nothing else."""
     mounts = task.spec.container_spec.mounts
     covered = {posixpath.normpath(m.target) for m in mounts if m.source or m.type != pb.MOUNT_TYPE_VOLUME}
+    # Of several claims for one path, the most recent one wins.
     names = {claim.owner.target: claim.spec.name for claim in _claims_of_slot(view, task)}
     return [pb.UnnamedVolume(name=names[target], target=target) for target in sorted(names.keys() - covered)]

@@ -1,4 +1,10 @@
-"""Questions about volume claims, for both control and the leader's controllers."""
+"""Questions about volume claims, for both control and the leader's controllers.
+
+Several nodes may have a local volume of one name, each with other data. A *node's copy* is one of these.
+A *claim* says which node has the current data, and the scheduler sends the volume's tasks there. When a claim
+changes its node, the former node's copy is *superseded*: it gets a *mark* on its disk, and no task uses it.
+A *released* claim no longer holds any task, but still tells where the data was.
+"""
 
 from __future__ import annotations
 
@@ -67,23 +73,28 @@ def claimable_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
     if ignores_claims(placement):
         return []
     folders = folder_names(task.spec.container_spec)
-    volumes = volume_keys(task, placement)
-    paths = (path_key(view, task, path, placement) for path in path_names(task))
-    return [
-        *(key for key in volumes if key.name not in folders or not _has_own_copy(view, task, key)),
-        *filter(None, paths),
+    volumes = [
+        key
+        for key in volume_keys(task, placement)
+        if not (key.name in folders and _has_own_folder(view, task, key))
     ]
+    paths = (path_key(view, task, path, placement) for path in path_names(task))
+    return [*volumes, *filter(None, paths)]
 
 
-def _has_own_copy(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
-    """Whether the task cannot share a project's folder with its other users, and so does not wait for it."""
+def _has_own_folder(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
+    """Whether the task cannot share a project's folder with its other users, and so does not wait for it.
+
+    Such a task would wait for ever. It gets the folder on its own node instead, with the project's files.
+    """
     if placement_of(view, task).max_replicas and has_replicas(view, task):
+        # The replicas do not all fit on one node.
         return True
     claim = claim_of(view, folder)
     node = view.nodes.get(claim.spec.node_id) if claim is not None else None
     if node is None or may_follow(view, task, node):
         return False
-    # A service that has used that copy never leaves it unasked.
+    # A service that has used the folder on the claimed node never leaves that data unasked.
     return all(other.node_id != node.id for other in view.tasks.find("service", task.service_id))
 
 
@@ -111,13 +122,15 @@ def is_unwritten(view: Tables, name: str, node_id: str = "") -> bool:
 
 
 def written_copies(view: Tables, name: str) -> list[pb.Node]:
-    """The nodes whose copy of a project's folder has data: not superseded, nor released and unused."""
+    """The nodes on which a project's folder has data that still counts."""
     released = {claim.spec.node_id for claim in view.volume_claims.find("name", name) if claim.spec.released}
-    released -= {task.node_id for task in view.tasks.find("local_volume", name) if is_serving(view, task)}
+    in_use = {task.node_id for task in view.tasks.find("local_volume", name) if is_serving(view, task)}
+    # With a release, a user gives the data up. That does not hold while a task still runs on it.
+    given_up = released - in_use
     return [
         node
         for node in holders_of(view, name)
-        if not (node.id in released or is_unwritten(view, name, node.id) or is_superseded(view, name, node))
+        if not (node.id in given_up or is_unwritten(view, name, node.id) or is_superseded(view, name, node))
     ]
 
 
@@ -145,13 +158,18 @@ def claimed_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
 
 def awaited_claims(view: Tables, task: pb.Task, node_id: str) -> list[pb.VolumeClaim]:
     """The task's claims that keep it from that node: they are for another one, and are not moving there."""
+
+    def destination(claim: pb.VolumeClaim) -> str:
+        return claim.move.target_node_id if is_moving(claim) else claim.spec.node_id
+
     claims = filter(None, (claim_of(view, key) for key in claimable_keys(view, task)))
-    return [c for c in claims if (c.move.target_node_id if is_moving(c) else c.spec.node_id) != node_id]
+    return [claim for claim in claims if destination(claim) != node_id]
 
 
 def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: str, target: str) -> str:
     """Says how the data gets from that node to `target`, a hostname or the placeholder NODE."""
-    node, argument = view.nodes.get(node_id), volume_argument(claim)
+    node = view.nodes.get(node_id)
+    argument = volume_argument(claim)
     is_up = node is not None and node.status.state != pb.NODE_STATE_DOWN
     if is_path(claim.name):
         copy = "stop its services, copy the path to" if is_up else "put a copy of the path on"
@@ -206,12 +224,15 @@ def can_mark(node: pb.Node) -> bool:
 def marks_of(view: Tables, name: str, node: pb.Node) -> list[pb.VolumeMark]:
     """The reported and pending marks of the node's copy of the volume; none unless it is superseded."""
     reported = reported_mark(node, name)
-    return ([] if reported is None else [reported]) + [
-        pending.mark
-        for claim in view.volume_claims.find("name", name)
-        for pending in (claim.pending_marks if claim.has_data else ())
-        if any(former.id == node.id for former in nodes_of_pending(view, pending))
-    ]
+    marks = [] if reported is None else [reported]
+    for claim in view.volume_claims.find("name", name):
+        # Until the claimed node has the volume, nothing has superseded the former node's copy.
+        if not claim.has_data:
+            continue
+        for pending in claim.pending_marks:
+            if any(former.id == node.id for former in nodes_of_pending(view, pending)):
+                marks.append(pending.mark)
+    return marks
 
 
 def is_superseded(view: Tables, name: str, node: pb.Node) -> bool:
@@ -223,12 +244,14 @@ def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Nod
     node = view.nodes.get(pending.node_id)
     nodes = [] if node is None else [node]
     if node is None or node.status.state != pb.NODE_STATE_READY:
+        # A host that has lost its state joins under a new id, but its disk still has the outdated data.
         joined = node.created_at.ToNanoseconds() if node is not None else 0
-        nodes = [
+        rejoined = [
             other
             for other in view.nodes.find("hostname", pending.hostname)
             if other.status.state == pb.NODE_STATE_READY and other.created_at.ToNanoseconds() > joined
-        ] or nodes
+        ]
+        nodes = rejoined or nodes
     specs = (claim.spec for claim in view.volume_claims.find("name", pending.mark.name))
     claimed = {spec.node_id for spec in specs if not spec.released}
     return [each for each in nodes if each.id not in claimed]
@@ -237,7 +260,7 @@ def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Nod
 def write_claim(
     tx: Transaction, key: VolumeKey, node: pb.Node, *, has_data: bool, owner: pb.UnnamedVolume | None = None
 ) -> None:
-    """Claims the volume for the node; the copy that was claimed before is then superseded.
+    """Claims the volume for the node; the formerly claimed node's copy is then superseded.
 
     Always writes, so that a concurrent change of the claim conflicts.
     """
@@ -301,4 +324,5 @@ def _pending_marks(
         has_left = former is None or former.status.state != pb.NODE_STATE_READY
         return each.node_id == new.node_id or (has_left and each.hostname == new.hostname)
 
+    # The newly claimed host has the current data by definition, so no mark may wait for it.
     return [each for each in pending if not is_new_host(each)]

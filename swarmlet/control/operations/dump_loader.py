@@ -3,7 +3,7 @@
 The program runs as a one-off task without the service's networks and ports. So no client reaches a database
 that is half loaded, and a command that names the service does not reach the one that is in use.
 A status of 0 is not enough: the data has to be in the new volumes, and a database must have the dump's rows.
-Restores, copies and rehearsals differ only in the service and the volumes that they give it.
+A restore, a restore into another volume and a rehearsal differ only in the service and volumes they give it.
 """
 
 from __future__ import annotations
@@ -209,7 +209,8 @@ class DumpLoader:
         self._check_directory((await commands.query(database.directory)).decode(errors="replace").strip())
 
     async def _load_database(self, database: Database) -> Loaded:
-        commands, contents = self._commands, DumpContents(self.policy.database)
+        commands = self._commands
+        contents = DumpContents(self.policy.database)
         await commands.until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
         running = await self._running_accounts(database)
         new = parse_accounts(await commands.query(database.accounts))
@@ -283,7 +284,8 @@ class DumpLoader:
         command = ["sh", "-c", _THEN_THE_REST, "sh", *in_shell(script)]
         ended = await first_of(send(), self._commands.run(command, inputs))
         status, output, errors = [each.result() for each in ended][-1]
-        what, said = f"the restore command of {self.service.spec.name}", quoted(errors.end)
+        what = f"the restore command of {self.service.spec.name}"
+        said = quoted(errors.end)
         if status not in (0, _UNREAD_STATUS):
             raise FailedPrecondition(f"{what} failed with status {status}{said}\n{self._way_out()}")
         if status or not is_sent:
@@ -345,6 +347,11 @@ class DumpLoader:
 def _loading_task(
     view: Tables, service: pb.Service, task_id: str, node_id: str, filled: Mapping[str, str], now: datetime
 ) -> pb.Task:
+    """Returns a task of the service that can write to nothing but the new volumes.
+
+    It runs beside the service's own tasks, with their spec. Any other writable mount would let a second
+    database write to data that is in use, so those become read-only or temporary.
+    """
     task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, now)
     task.node_id = node_id
     task.spec.placement.pin_volumes = False
@@ -353,7 +360,7 @@ def _loading_task(
     container = task.spec.container_spec
     container.stop_grace_period_ns = STOP_GRACE_PERIOD_NS
     present = (view.nodes.get(node_id) or pb.Node()).description.volumes.names
-    # In place of a project's folder, the task gets a copy of the files for itself.
+    # In place of a project's folder, the task gets the project's files in a directory of its own.
     container.labels[COPIES_LABEL] = ""
     for mount in list(filter(is_folder, container.mounts)):
         for config in (config for config in container.configs if config.file.name == mount.target):
@@ -368,6 +375,7 @@ def _loading_task(
         elif mount.type == pb.MOUNT_TYPE_BIND:
             mount.read_only = True
         elif mount.type == pb.MOUNT_TYPE_VOLUME and mount.source:
+            # The engine would create a missing volume, and the swarm would later take it for data.
             is_missing = bool(name) and name not in present
             if is_missing or not mount.read_only:
                 mount.CopyFrom(pb.Mount(type=pb.MOUNT_TYPE_TMPFS, target=mount.target))

@@ -31,11 +31,11 @@ class Plan:
     service: pb.Service | None
     """Whose program loads a dump."""
     is_claimed: bool
-    """False for a copy that one node has for itself, as the tasks of a global service do."""
+    """False for a volume that each node has for itself, as the tasks of a global service do."""
     policy: pb.BackupPolicy = field(default_factory=pb.BackupPolicy)
     """How a dump is loaded."""
     is_copy: bool = False
-    """Whether the data is not the service's own."""
+    """Whether the data comes from another service's backup or from a file, not from the service's own."""
     stands_for: str = ""
     """The service's volume in whose place its program fills a volume that no service has."""
     originals: list[VolumeKey] = field(default_factory=list)
@@ -61,7 +61,8 @@ def plan_restore(
     view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, node: pb.Node | None, origin: str
 ) -> Plan:
     """Plans to give a volume its own backup."""
-    service, keys = _maker(view, snapshot), [key]
+    service = _maker(view, snapshot)
+    keys = [key]
     if snapshot.kind == DUMP:
         if service is None:
             raise NotFound(f"service {snapshot.service} was removed: deploy it, so that it can load its dump")
@@ -73,7 +74,10 @@ def plan_restore(
                 f'get it as a file with "swarmlet backup export {snapshot.service}"'
             )
         keys = _filled_together(view, service, key)
-    is_claimed = claim_of(view, key) is not None or not (snapshot.node or origin or _is_global(service))
+    # A restore claims the volume, so that its tasks go to the restored data. But where each node has data of
+    # its own, a claim would supersede that of all the others.
+    is_per_node = bool(snapshot.node or origin) or _is_global(service)
+    is_claimed = claim_of(view, key) is not None or not is_per_node
     _check_node_is_known(key, node, is_claimed=is_claimed)
     policy = (service or pb.Service()).spec.backup
     return Plan(snapshot, node or _choose_node(view, key), keys, service, is_claimed, policy, originals=keys)
@@ -83,7 +87,8 @@ def plan_load(
     view: Tables, request: pb.LoadVolumeRequest, snapshot: pb.BackupSnapshot, node: pb.Node | None
 ) -> Plan:
     """Plans to give a volume the backup of another, or a dump from a file. The original is never touched."""
-    key, maker = _target_key(view, request.name), _maker(view, snapshot)
+    key = _target_key(view, request.name)
+    maker = _maker(view, snapshot)
     writers = writers_of(view, key)
     if snapshot.id:
         _check_is_other(key, snapshot, maker)
@@ -94,6 +99,8 @@ def plan_load(
             raise InvalidArgument("--database and --command are for dumps, and this is a backup of files")
         service = next(iter(writers), None)
         return Plan(snapshot, node or _choose_node(view, key), [key], service, is_claimed, is_copy=True)
+    # A dump is loaded by a database. That is the target's own service if it has one, and else the original's
+    # program, started on the new volume.
     originals = written_keys(maker) if maker is not None else []
     if writers:
         service = _loading_service(key, writers)
@@ -154,7 +161,11 @@ def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) 
 
 
 def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> pb.Node:
-    """Returns the volume's node if that can run its tasks, else the best of those that can."""
+    """Returns the volume's node if that can run its tasks, else the best of those that can.
+
+    A task needs all its volumes on one node. So a node where its tasks are, or its other volumes, comes
+    before the host that has replaced the lost one.
+    """
     users = [task for task in users_of(view, key) if is_desired(task)]
     claimed_id = (claim_of(view, key) or pb.VolumeClaim()).spec.node_id
     others = (claim_of(view, other) for task in users for other in claimed_keys(view, task))
@@ -182,6 +193,7 @@ def _maker(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:
 
 
 def _filled_together(view: Tables, service: pb.Service, key: VolumeKey) -> list[VolumeKey]:
+    """A dump has all of a database, so it replaces all the service's volumes, except those of others too."""
     shared = {each for other in view.services if other.id != service.id for each in written_keys(other)}
     return [key, *(each for each in written_keys(service) if each != key and each not in shared)]
 
@@ -197,7 +209,8 @@ def _check_node_is_known(key: VolumeKey, node: pb.Node | None, *, is_claimed: bo
 
 def _target_key(view: Tables, name: str) -> VolumeKey:
     """Returns the volume of that name, which may be new. If only a service has the name, its volume."""
-    key, service = key_of(name), view.services.by_name(name)
+    key = key_of(name)
+    service = view.services.by_name(name)
     if name.endswith(TEMPORARY_SUFFIXES):
         raise InvalidArgument(f"names that end like {name} are for the scratch volumes of restores")
     if service is not None and not (writers_of(view, key) or copies_of(view, name)):
@@ -214,7 +227,7 @@ def _target_key(view: Tables, name: str) -> VolumeKey:
 
 
 def _check_is_other(key: VolumeKey, snapshot: pb.BackupSnapshot, maker: pb.Service | None) -> None:
-    """Raises InvalidArgument if the target is the original: who asks for a copy expects that to stay."""
+    """Raises InvalidArgument if the target is the original, which a user of `--into` expects to stay."""
     if snapshot.kind == DUMP:
         is_original = maker is not None and key in written_keys(maker)
     else:

@@ -67,12 +67,14 @@ class ScratchVolumes:
     async def _remove_if_abandoned(self, name: str) -> None:
         view = self._store.view
         async with self.reserved([name]):
-            # A move needs its volume under any leader. A claim or a service shows that a user wants one.
-            is_moved = any(
-                claim.move.filled_volume == name for claim in view.volume_claims.find("moving", True)
-            )
+            # A move needs its filled volume under any leader.
+            moving = view.volume_claims.find("moving", True)
+            is_moved = any(claim.move.filled_volume == name for claim in moving)
+            # Only its name says that this is a scratch volume. If a service mounts it, or it is claimed, it
+            # is a user's volume that happens to have such a name.
             is_mounted = any(not task.one_off for task in view.tasks.find("local_volume", name))
-            if is_moved or is_mounted or view.volume_claims.find("name", name) or self._is_used(name):
+            is_claimed = bool(view.volume_claims.find("name", name))
+            if is_moved or is_mounted or is_claimed or self._is_used(name):
                 return
             for node_id in self._holders(name):
                 with suppress(SwarmletError):

@@ -46,7 +46,7 @@ def snapshots_named(
 def choose_source(
     view: Tables, snapshots: Sequence[pb.BackupSnapshot], request: pb.RestoreVolumeRequest
 ) -> pb.BackupSnapshot:
-    """Returns the backup to copy or export, of the volume or else the service that the request names."""
+    """Returns the backup for `--into` or an export, of the volume or else the service that is named."""
     key = key_of(request.name, request.replica)
     if _of_volume(view, key, snapshots):
         return choose_snapshot(view, key, snapshots, request, None)
@@ -83,6 +83,7 @@ def choose_snapshot(
     at = request.at.ToDatetime(UTC) if request.HasField("at") else None
     chosen = newest(found, at)
     if chosen is not None and chosen.node:
+        # Each node has had data of its own, so the newest backup may well be another node's.
         claimed = (claim_of(view, key) or pb.VolumeClaim()).spec.hostname.removesuffix(LOST)
         origin = request.origin or claimed or (view.hostname(node.id) if node is not None else "")
         origins = sorted({each.node for each in found} - {""})

@@ -117,7 +117,8 @@ async def remove_volume(
     store: Store, agents: AgentCaller, request: pb.RemoveVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
     """Removes one node's volume with its claim. Of a removed node, and of a path, only the claim."""
-    view, name = store.view, claim_key(request.name).name
+    view = store.view
+    name = claim_key(request.name).name
     # Never by the claim: that copy is the one to keep.
     node_id = node_with(view, name, request.node, own_id=own_id, uses_claim=False)
     check_not_moving(view, name)

@@ -39,7 +39,8 @@ async def move_volume(
     store: Store, agents: AgentCaller, request: pb.MoveVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
     """Yields one response, once the move has begun. Raises NotFound, InvalidArgument, FailedPrecondition."""
-    view, key = store.view, key_of(request.name, request.replica)
+    view = store.view
+    key = key_of(request.name, request.replica)
     if not request.operation_id:
         raise InvalidArgument("a move needs an operation id")
     if request.cancel:
@@ -53,7 +54,9 @@ async def move_volume(
         move.id = move.id or request.operation_id
 
         def begin(transaction: Transaction) -> None:
-            if _check(view, key, find_host(view, target.id, own_id=own_id)).id != source.id:
+            # The state may have changed while the nodes were asked.
+            present_source = _check(view, key, find_host(view, target.id, own_id=own_id))
+            if present_source.id != source.id:
                 raise FailedPrecondition(f"the claim of volume {key.name} has just changed: try again")
             write_claim(transaction, key, source, has_data=True)
             _store_move(transaction, key, move)
@@ -67,7 +70,8 @@ async def move_volume(
 
 def starting_services(view: Tables, users: Sequence[pb.Task], node_id: str) -> tuple[list[str], list[str]]:
     """Returns the ids of the services that can start once a volume is on that node, and why others cannot."""
-    waiting, warnings = set(), {}
+    waiting = set()
+    warnings = {}
     for task in users:
         for claim in awaited_claims(view, task, node_id):
             waiting.add(task.service_id)
@@ -86,7 +90,8 @@ def begin_replacement(
 
     The present data is kept as superseded, also if it is on that node. Raises FailedPrecondition.
     """
-    view, hostname = transaction.view, transaction.view.hostname(node.id)
+    view = transaction.view
+    hostname = transaction.view.hostname(node.id)
     check_replacement(view, key, node)
     claim = claim_of(view, key)
     if claim is None:
@@ -149,7 +154,8 @@ def _cancel(transaction: Transaction, key: VolumeKey) -> None:
 def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
     """Checks the move against the swarm's state, and returns the source node."""
     check_not_moving(view, key.name)
-    source, hostname = _source(view, key), view.hostname(target.id)
+    source = _source(view, key)
+    hostname = view.hostname(target.id)
     if source.id == target.id:
         raise FailedPrecondition(f"volume {key.name} is on {hostname} already")
     for node in (source, target):
@@ -177,14 +183,20 @@ def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
         raise FailedPrecondition(
             f'node {hostname} takes no tasks: "swarmlet node update --availability active {hostname}"'
         )
-    for copy in copies_of(view, key.name):
-        if copy.node_id == target.id and copy.HasField("claim") and copy.claim.id != key.claim_id:
+    for volume in copies_of(view, key.name):
+        has_other_claim = volume.HasField("claim") and volume.claim.id != key.claim_id
+        if volume.node_id == target.id and has_other_claim:
             raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
 
 
 def _refusal_reason(
     service: pb.Service, task: pb.Task, source: pb.Node, target: pb.Node, *, follows_claim: bool
 ) -> str:
+    """Why this task prevents the move; empty if it does not.
+
+    A move stops the volume's tasks, and lets them start again on the target. It is refused if a task would
+    go on writing to the source, would lose its work by the stop, or could not start on the target.
+    """
     if not follows_claim:
         writes = any(
             m.type == pb.MOUNT_TYPE_VOLUME and not m.read_only for m in task.spec.container_spec.mounts
@@ -195,9 +207,8 @@ def _refusal_reason(
         return "has a one-off task that uses it now; wait until that is done" if is_desired(task) else ""
     is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
     # An update that has only just been stored has no status yet.
-    if service.update_status.state in UPDATING or (
-        is_outdated and is_desired(task) and not service.update_status.state
-    ):
+    is_about_to_update = is_outdated and is_desired(task) and not service.update_status.state
+    if service.update_status.state in UPDATING or is_about_to_update:
         return "is being updated; wait until that is done"
     if task.HasField("job_iteration") and is_occupying(task):
         return "is a job that uses it now; wait until that is done"
@@ -209,6 +220,7 @@ def _refusal_reason(
 
 
 def _source(view: Tables, key: VolumeKey) -> pb.Node:
+    """Returns the node with the current data: the claimed one, else the only one that has the volume."""
     claim = claim_of(view, key)
     holders = holders_of(view, key.name)
     current = [node for node in holders if not is_superseded(view, key.name, node)] or holders
@@ -229,19 +241,21 @@ async def _survey(
 ) -> pb.VolumeMove:
     """Checks the move against what the two nodes report, and returns its record."""
     call = pb.VolumeCall(name=key.name, inspect=True)
-    (old,), (new,) = [
-        [a.facts async for a in call_node(view, agents, node.id, call)] for node in (source, target)
-    ]
-    hostname, claim = view.hostname(target.id), claim_of(view, key)
+    (old,) = [answer.facts async for answer in call_node(view, agents, source.id, call)]
+    (new,) = [answer.facts async for answer in call_node(view, agents, target.id, call)]
+    hostname = view.hostname(target.id)
+    claim = claim_of(view, key)
     if not old.exists:
         raise NotFound(f"node {view.hostname(source.id)} has no volume {key.name} yet")
     if old.writers:
         raise FailedPrecondition(
             f"container {', '.join(old.writers)} writes to volume {key.name}: stop it first"
         )
-    has_failed = claim is not None and claim.move.state == pb.VOLUME_MOVE_STATE_FAILED
-    # The copy of a move that failed at its last step was never used.
-    earlier_id = claim.move.id if claim is not None and has_failed and claim.move.id == new.move_id else ""
+    # A move never overwrites a volume on the target. The one exception is what a failed move of this claim
+    # has left there: no task has ever used that. The new move takes over its id, and so may replace it.
+    earlier = (claim or pb.VolumeClaim()).move
+    is_leftover = earlier.state == pb.VOLUME_MOVE_STATE_FAILED and earlier.id == new.move_id
+    earlier_id = earlier.id if is_leftover else ""
     if new.exists and not earlier_id:
         raise FailedPrecondition(
             f"node {hostname} has a volume {key.name} already; if its data is not needed: "

@@ -76,7 +76,8 @@ class Restores:
         self, request: pb.RestoreVolumeRequest, *, own_id: str
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
         """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
-        view, key = self.store.view, key_of(request.name, request.replica)
+        view = self.store.view
+        key = key_of(request.name, request.replica)
         if request.kept_name:
             yield await self._undo_restore(plan_return(view, key, request, own_id))
             return
@@ -92,15 +93,15 @@ class Restores:
         self, requests: AsyncIterator[pb.LoadVolumeRequest], *, own_id: str
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
         """As `restore`, but with another volume's backup, or with the dump in the later requests."""
-        view, first = self.store.view, await anext(requests, pb.LoadVolumeRequest())
+        view = self.store.view
+        first = await anext(requests, pb.LoadVolumeRequest())
         node = find_node(view, first.node, own_id=own_id) if first.node else None
         if first.HasField("backup"):
-            snapshot, upload = choose_source(view, await self._snapshots(), first.backup), None
+            snapshot = choose_source(view, await self._snapshots(), first.backup)
+            upload = None
         else:
-            snapshot, upload = (
-                pb.BackupSnapshot(kind=DUMP, size_bytes=first.size_bytes),
-                UploadedDump(requests),
-            )
+            snapshot = pb.BackupSnapshot(kind=DUMP, size_bytes=first.size_bytes)
+            upload = UploadedDump(requests)
         async with aclosing(self._carry_out(plan_load(view, first, snapshot, node), upload)) as responses:
             async for response in responses:
                 yield response
@@ -144,6 +145,11 @@ class Restores:
     async def _carry_out(
         self, plan: Plan, upload: DumpSource | None = None
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        """Yields the plan once it is checked, and the result once the new data is in place.
+
+        Until `_put_in_place`, only scratch volumes are written. So a backup that is damaged, a dump that does
+        not load, or a client that leaves costs no present data, and the service keeps running meanwhile.
+        """
         names = {each.name for each in plan.keys}
         if busy := names & self._filling:
             raise FailedPrecondition(f"volume {min(busy)} is being restored already")
@@ -173,7 +179,8 @@ class Restores:
 
     async def _undo_restore(self, plan: Plan) -> pb.RestoreVolumeResponse:
         """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
-        view, (key,) = self.store.view, plan.keys
+        view = self.store.view
+        (key,) = plan.keys
         if not plan.is_claimed:
             _check_unused(view, key, plan.node)
         if not (await self._inspect(plan.node.id, plan.kept_name)).exists:
@@ -183,13 +190,18 @@ class Restores:
         with suppress(SwarmletError):
             removal = pb.VolumeCall(name=plan.kept_name, remove=True)
             await complete_call(view, self.agents, plan.node.id, removal)
-        result.hostname, result.volumes[:] = view.hostname(plan.node.id), [key.name]
+        result.hostname = view.hostname(plan.node.id)
+        result.volumes[:] = [key.name]
         await self._await_database(plan, result)
         return result
 
     async def _put_in_place(self, plan: Plan, move_id: str) -> pb.RestoreVolumeResponse:
+        """Gives the volumes their new data. The former data is never deleted: it is kept as superseded."""
         users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
-        kept = await (self._replace(plan, move_id) if plan.is_claimed else self._install(plan))
+        if plan.is_claimed:
+            kept = await self._replace(plan, move_id)
+        else:
+            kept = await self._install(plan)
         service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
         return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
 
@@ -211,47 +223,53 @@ class Restores:
 
     async def _prepare(self, plan: Plan) -> None:
         """Checks all that can be known before the data is read."""
-        view, hostname = self.store.view, self.store.view.hostname(plan.node.id)
+        view = self.store.view
         for key in plan.keys:
-            (check_replacement if plan.is_claimed else _check_unused)(view, key, plan.node)
-        if (
-            plan.snapshot.kind == VOLUME
-            and plan.service
-            and (found := await self.misplaced_data(plan.service))
-        ):
-            raise FailedPrecondition(f"a restore would not bring the data back: {found[0]}")
+            if plan.is_claimed:
+                # The move will stop the volume's tasks.
+                check_replacement(view, key, plan.node)
+            else:
+                _check_unused(view, key, plan.node)
+        if plan.snapshot.kind == VOLUME and plan.service is not None:
+            # The service would go on with the data in its image's own volume, whatever is restored around it.
+            misplaced = await self.misplaced_data(plan.service)
+            if misplaced:
+                raise FailedPrecondition(f"a restore would not bring the data back: {misplaced[0]}")
+        # An interrupted restore may have left a half-filled volume, which must not be filled further.
         await self._clean_up(plan)
         facts = await self._inspect(plan.node.id, plan.filled(plan.keys[0]))
         needed_bytes = await self._needed_bytes(plan)
         if facts.free_bytes < needed_bytes:
             raise NoRoom(
-                f"node {hostname} has no room for the restored data: "
+                f"node {view.hostname(plan.node.id)} has no room for the restored data: "
                 f"it needs {format_size(needed_bytes, 3)}, and {format_size(facts.free_bytes, 3)} are free. "
                 "Make room, or choose another node with --node"
             )
 
     async def _needed_bytes(self, plan: Plan) -> int:
         """Returns the room that the filling needs, on a disk that it shares with services in use."""
-        view, size_bytes = self.store.view, plan.snapshot.size_bytes
+        view = self.store.view
+        size_bytes = plan.snapshot.size_bytes
         if plan.snapshot.kind != DUMP:
             return size_bytes + SPARE_BYTES
         # A loaded dump also needs indexes and a log. The present data is the best guide to those.
         present_bytes = 0
         for key in plan.originals:
-            copies = (
-                copy for copy in copies_of(view, key.name) if copy.exists and not copy.HasField("superseded")
-            )
-            ready = [copy for copy in copies if _is_ready(view, copy.node_id)]
-            if copy := max(ready, key=lambda each: each.is_current, default=None):
+            existing = (each for each in copies_of(view, key.name) if each.exists)
+            unmarked = (each for each in existing if not each.HasField("superseded"))
+            ready = [each for each in unmarked if _is_ready(view, each.node_id)]
+            if present := max(ready, key=lambda each: each.is_current, default=None):
                 # A node that has just failed still counts as ready, and may be the reason for the restore.
                 with suppress(FailedPrecondition):
-                    present_bytes += (await self._inspect(copy.node_id, key.name)).size_bytes
+                    present_bytes += (await self._inspect(present.node_id, key.name)).size_bytes
         least_bytes = EMPTY_DATABASE_BYTES if plan.policy.database else 0
         return 2 * size_bytes + max(present_bytes, least_bytes) + SPARE_BYTES
 
     async def _fill(self, plan: Plan, upload: DumpSource | None, unnamed: set[str]) -> Loaded:
         """Adds to `unnamed` the volumes without a name that it makes on the way."""
-        snapshot, node_id, key = plan.snapshot, plan.node.id, plan.keys[0]
+        snapshot = plan.snapshot
+        node_id = plan.node.id
+        key = plan.keys[0]
         if snapshot.kind == DUMP:
             assert plan.service is not None
             loader = DumpLoader(
@@ -284,23 +302,22 @@ class Restores:
         return Loaded()
 
     async def _replace(self, plan: Plan, move_id: str) -> list[pb.Volume]:
-        """Moves the claims. Returns the copies that are kept as superseded."""
+        """Moves the claims. Returns the volumes that keep the former data, as superseded."""
         view = self.store.view
         before = {key: claim_of(view, key) for key in plan.keys}
 
         def begin(tx: Transaction) -> None:
+            # All volumes of one dump begin in one transaction, so no task starts on a mix of old and new.
             node = find_node(view, plan.node.id, own_id="")
             for key in plan.keys:
                 begin_replacement(
                     tx, key, node, filled=plan.source(key), operation_id=move_id, now=self.now()
                 )
-            saved = plan.service.backup_status.volumes if plan.service else ()
-            if (
-                plan.service
-                and saved
-                and not plan.is_copy
-                and {key.name for key in plan.keys}.issuperset(saved)
-            ):
+            if plan.service is None or plan.is_copy:
+                return
+            # A restore of all that the service's backup saves has proved as much as a rehearsal would.
+            saved = plan.service.backup_status.volumes
+            if saved and {key.name for key in plan.keys}.issuperset(saved):
                 with editing_status(tx, plan.service.id + REHEARSAL) as status:
                     status.last_success.FromDatetime(self.now())
 
@@ -314,6 +331,7 @@ class Restores:
                 raise FailedPrecondition(
                     f"volume {key.name} was not replaced: {move.error or 'it was moved'}"
                 )
+            # On another node, the former data keeps its name. On this one, it had to make way.
             was_here = old is None or old.spec.node_id == plan.node.id
             if old is not None and not was_here and view.nodes.get(old.spec.node_id):
                 kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname, is_current=True))
@@ -321,8 +339,9 @@ class Restores:
         return kept
 
     async def _install(self, plan: Plan) -> list[pb.Volume]:
-        """Replaces a node's own copies, which have no claim. Returns those that are kept as superseded."""
-        view, kept = self.store.view, []
+        """Replaces volumes that one node has for itself, without a claim. Returns as `_replace` does."""
+        view = self.store.view
+        kept = []
         for key in plan.keys:
             name = key.name
             mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
@@ -341,7 +360,8 @@ class Restores:
 
     async def _clean_up(self, plan: Plan, *unnamed: str) -> None:
         """Removes what is left of the new volumes, unless a move still needs them."""
-        if plan.suffix == SCRATCH_SUFFIX or not _are_moving(self.store.view, plan):
+        is_rehearsal = plan.suffix == SCRATCH_SUFFIX
+        if is_rehearsal or not _are_moving(self.store.view, plan):
             await self.scratch.remove([*plan.filled_names, *unnamed], plan.node.id)
 
     async def _inspect(self, node_id: str, name: str) -> pb.VolumeFacts:

@@ -154,7 +154,8 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
         copies[node_id].exists = claim.has_data and view.nodes.get(node_id) is not None
     for node in holders_of(view, name):
         copy = copies.setdefault(node.id, pb.Volume(name=name, node_id=node.id))
-        copy.hostname, copy.exists = view.hostname(node.id), True
+        copy.hostname = view.hostname(node.id)
+        copy.exists = True
         for unnamed in (each for each in node.description.volumes.unnamed if each.name == name):
             copy.unnamed.CopyFrom(unnamed)
         if marks := marks_of(view, name, node):
@@ -163,8 +164,10 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
         if copy.claim.HasField("owner"):
             copy.unnamed.MergeFrom(copy.claim.owner)
     unmarked = [copy for copy in copies.values() if not copy.HasField("superseded")]
+    # Without a claim, a node's copy is known to be current only if those of all other nodes are superseded.
+    has_superseded_all = len(unmarked) == 1 and len(copies) > 1
     for copy in unmarked:
-        copy.is_current = copy.exists and (copy.HasField("claim") or len(unmarked) == 1 < len(copies))
+        copy.is_current = copy.exists and (copy.HasField("claim") or has_superseded_all)
     for task in view.tasks.find("local_volume", name):
         # A task without a node waits for the claimed one.
         places = [task.node_id] if task.node_id else claims
@@ -202,7 +205,8 @@ def require_claims(view: Tables) -> None:
 
 def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str) -> None:
     """Claims a volume for a host that has not joined yet. Only another such claim is replaced."""
-    view, claim = transaction.view, claim_of(transaction.view, key)
+    view = transaction.view
+    claim = claim_of(transaction.view, key)
     key_of(key.name)
     if not NAME.fullmatch(hostname):
         raise InvalidArgument(f"invalid hostname {hostname[:300]!r}")
@@ -219,7 +223,8 @@ def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str)
 
 def _check_path_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
     require_feature("pinning a path", PATH_CLAIMS_LEVEL, view.feature_level)
-    hostname, claim = view.hostname(node.id), claim_of(view, key)
+    hostname = view.hostname(node.id)
+    claim = claim_of(view, key)
     if not is_data_path(key.name):
         raise FailedPrecondition(f"path {key.name} belongs to the system, and holds no task on its node")
     if claim is not None and claim.spec.node_id != node.id and not is_forced:
@@ -230,7 +235,8 @@ def _check_path_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced:
 
 
 def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
-    hostname, claim = view.hostname(node.id), claim_of(view, key)
+    hostname = view.hostname(node.id)
+    claim = claim_of(view, key)
     if claim is None and len(view.volume_claims) >= CLAIMS_MAX:
         raise FailedPrecondition(f"there are {CLAIMS_MAX} claims already: remove volumes that nothing needs")
     for other in (c.spec for c in view.volume_claims.find("name", key.name) if not c.spec.released):
@@ -240,6 +246,7 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
             )
     if is_forced:
         return
+    # A claim copies nothing. Each further check finds a case in which tasks would get old or no data.
     if marks := marks_of(view, key.name, node):
         raise FailedPrecondition(
             f"volume {key.name} on {hostname} was {describe_mark(marks[0])}, and lacks what was written "

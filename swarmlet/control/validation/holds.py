@@ -5,8 +5,8 @@ The user's Compose file has none of this, so the next `stack deploy` would start
 A spec that lacks the labels comes from such a file, and is checked here. `service update` keeps the labels,
 and may change anything. `compose up` passes them on, because it refuses whatever `manager.losses` finds.
 
-Docker's own client only prints what `manager.losses` finds, after the change. So this check refuses in the
-transaction itself. Both ask `rules.storage.finds_data` whether a mount was dropped.
+To `stack deploy` and Docker's own client, what `manager.losses` finds is only a warning. So this check
+refuses in the transaction itself. Both ask `rules.storage.finds_data` whether a mount was dropped.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_remove
 
 def save_holds(transaction: Transaction, removed: pb.ServiceSpec) -> None:
     """Remembers the holds of a service that is being removed, as users remove a stack to deploy it anew."""
-    cluster, task = transaction.view.cluster(), removed.task_template
+    cluster = transaction.view.cluster()
+    task = removed.task_template
     if cluster is None or HOLD_LABEL not in removed.labels:
         return
     saved = pb.ServiceSpec(name=removed.name, labels=_labels(removed))

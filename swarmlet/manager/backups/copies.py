@@ -18,31 +18,38 @@ from swarmlet.store.volumes import claim_of, claimed_keys, is_serving, is_supers
 
 
 class VolumeCopy(NamedTuple):
+    """One node's copy of a volume, as the source of a backup."""
+
     key: VolumeKey
     node_id: str
     """Empty if it is not known which node has the data."""
     is_mounted: bool
     """By a running task. A node reports a new volume only a little later."""
     node_tag: str = ""
-    """The node's hostname, if the service uses copies of this key on several nodes."""
+    """The node's hostname, if the service uses this volume on several nodes."""
 
 
 def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCopy]:
-    """The copies that the service's tasks use; for a service without tasks, those of its first replica."""
+    """Each volume that the service's tasks use, on each node; without tasks, those of its first replica."""
     tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
     tasks = tasks or [one_off_task(view, service, pb.ONE_OFF_RUN, "", now)]
     mounted: dict[tuple[VolumeKey, str], bool] = {}
     for task in tasks:
         for key in volume_keys(task, service.spec.task_template.placement):
-            place = key, _node_with(view, task, key)
-            mounted[place] = mounted.get(place, False) or (is_running(task) and task.node_id == place[1])
-    placed = Counter(key for key, node_id in mounted if node_id)
+            node_id = _node_with(view, task, key)
+            runs_there = is_running(task) and task.node_id == node_id
+            mounted[key, node_id] = mounted.get((key, node_id), False) or runs_there
+    node_counts = Counter(key for key, node_id in mounted if node_id)
     is_global = not tasks[0].slot
-    return [
-        VolumeCopy(key, node_id, is_mounted, view.hostname(node_id) if is_global or placed[key] > 1 else "")
-        for (key, node_id), is_mounted in sorted(mounted.items())
-        if node_id or not placed[key]
-    ]
+    found = []
+    for (key, node_id), is_mounted in sorted(mounted.items()):
+        if not node_id and node_counts[key]:
+            # This task has no node yet, and the volume is saved from the nodes of the others.
+            continue
+        # Each node's data needs a series of backups of its own, or one node's would displace another's.
+        is_per_node = is_global or node_counts[key] > 1
+        found.append(VolumeCopy(key, node_id, is_mounted, view.hostname(node_id) if is_per_node else ""))
+    return found
 
 
 def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
@@ -66,8 +73,13 @@ def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
 
 
 def check_readable(view: Tables, copy: VolumeCopy) -> None:
-    """Raises FailedPrecondition unless the node has the current data: engines create missing volumes."""
-    name, node = copy.key.name, view.nodes.get(copy.node_id)
+    """Raises FailedPrecondition unless the node has the current data.
+
+    An engine creates a missing volume without complaint. The backup of an empty or outdated volume would
+    succeed, become the newest one, and in time push the good ones out.
+    """
+    name = copy.key.name
+    node = view.nodes.get(copy.node_id)
     claim = claim_of(view, copy.key)
     if claim is not None and is_moving(claim):
         raise TransientError(f"volume {name} is being moved or restored")

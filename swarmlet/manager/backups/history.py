@@ -76,7 +76,8 @@ def _recall(
     service = tx.get(pb.Service, service_id)
     if service is None or not _lacks_success(service):
         return
-    found, volumes = snapshots_of(tx.view, snapshots, service.spec.name), saved_volumes(service)
+    found = snapshots_of(tx.view, snapshots, service.spec.name)
+    volumes = saved_volumes(service)
     if dump_command(service.spec.backup):
         # The dump of an earlier service with this name, but other volumes, is of other data.
         newest = [

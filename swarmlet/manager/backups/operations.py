@@ -85,7 +85,8 @@ class Operations:
 
     async def rehearse(self, service: pb.Service) -> Outcome:
         """Restores the service's newest dump, or the newest backup of each of its volumes, into scratch."""
-        name, policy = service.spec.name, service.spec.backup
+        name = service.spec.name
+        policy = service.spec.backup
         listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
         copies = copies_of(self._view, service, self._now())
         if dump_command(policy):
@@ -137,7 +138,7 @@ class Operations:
                     raise
                 errors.append(error)
             except FailedPrecondition as error:
-                # The copies on other nodes are still worth having.
+                # The backups of the other volumes and nodes are still worth having.
                 errors.append(error)
         if errors:
             raise errors[0]
@@ -157,6 +158,7 @@ class Operations:
         )
 
     async def prune(self) -> Outcome:
+        """Deletes the snapshots that the retention no longer covers; never another swarm's."""
         keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
         options = [f"--keep-{field.name}={count}" for field, count in keep]
         # A service's dumps are one series, whichever volumes their tags name. The path has its name.
@@ -204,7 +206,8 @@ class Operations:
                 inputs=lambda: [pipe],
             )
         except ResticError as error:
-            if is_desired_up(self._view.tasks.get(task.id) or pb.Task(desired_state=pb.TASK_STATE_REMOVE)):
+            current = self._view.tasks.get(task.id)
+            if current is not None and is_desired_up(current):
                 raise
             raise _TaskReplaced(f"{name} was stopped during its backup command") from error
         return Outcome(size_bytes, [key.name for key in volume_keys(task, task.spec.placement)])

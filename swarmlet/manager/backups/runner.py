@@ -92,7 +92,8 @@ class BackupRunner:
                 await watcher.changed(wait_seconds)
 
     async def _run_job(self, job: BackupJob) -> None:
-        started_at, repository = self._now(), repository_of(self._store.view).repository
+        started_at = self._now()
+        repository = repository_of(self._store.view).repository
         await self._store.update(partial(_start, job.key, started_at))
         finished = (await first_of(self._outcome(job), self._until_removed(job.key)))[0]
         outcome = finished.result()
@@ -190,8 +191,11 @@ def _finish(
             if is_locked or isinstance(outcome, TransientError):
                 queue_run(status, now + RETRY_DELAY)
             return
-        status.error, status.size_bytes, status.summary = "", outcome.size_bytes, outcome.summary
-        status.volumes[:], status.repository = outcome.volumes, repository
+        status.error = ""
+        status.size_bytes = outcome.size_bytes
+        status.summary = outcome.summary
+        status.volumes[:] = outcome.volumes
+        status.repository = repository
         status.last_success.FromDatetime(started_at)
         if job.schedule.cron:
             status.due_at.FromDatetime(next_run(job.schedule, now))

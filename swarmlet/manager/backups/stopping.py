@@ -53,13 +53,14 @@ async def stop_service(
 
 def _active_tasks(view: Tables, service_id: str) -> list[pb.Task]:
     """The tasks that run, or may start without the orchestrator; not those of nodes that are down."""
-    return [
-        task
-        for task in view.tasks.find("service", service_id)
-        if not is_terminal(task.status.state)
-        and (task.desired_state == pb.TASK_STATE_RUNNING or task.status.state >= pb.TASK_STATE_STARTING)
-        and (view.nodes.get(task.node_id) or pb.Node()).status.state != pb.NODE_STATE_DOWN
-    ]
+    active = []
+    for task in view.tasks.find("service", service_id):
+        may_start = task.desired_state == pb.TASK_STATE_RUNNING
+        has_started = task.status.state >= pb.TASK_STATE_STARTING
+        is_lost = (view.nodes.get(task.node_id) or pb.Node()).status.state == pb.NODE_STATE_DOWN
+        if (may_start or has_started) and not (is_terminal(task.status.state) or is_lost):
+            active.append(task)
+    return active
 
 
 def _check_nodes(view: Tables, tasks: list[pb.Task]) -> None:

@@ -1,8 +1,9 @@
 """What a change would lose: the one answer for commands, dry runs and the dashboard. It changes nothing.
 
-`slots` says where the data of each slot is now. `outcome` makes the change on a copy of the state, and lets
-the real scheduler place the new tasks. `comparison` reports each slot whose next task lacks its data. No rule
-here predicts where a task goes.
+`slots` says where the data of each slot is now. `outcome` makes the change on a scratch copy of the swarm's
+state, and lets the real scheduler place the new tasks. `comparison` reports each slot whose next task lacks
+its data. No rule here predicts where a task goes: a second model of the scheduler would differ from it, and
+each difference would be a loss that nobody is told of.
 
 The other modules report what does not depend on that: `leftovers`, `removed_nodes`, `settings` and `writers`.
 """

@@ -23,7 +23,8 @@ def how_to_stop(service: str) -> str:
 
 def how_to_copy(view: Tables, old: str, old_node_id: str, new: str, new_node_id: str) -> str:
     """Says how the data of one volume or path gets into another, so that the swarm knows it is there."""
-    source, target = (view.hostname(node_id) or "NODE" for node_id in (old_node_id, new_node_id))
+    source = view.hostname(old_node_id) or "NODE"
+    target = view.hostname(new_node_id) or "NODE"
     if is_path(new):
         return f"copy the data to {new} on {target}, and say so with {how_to_claim(view, new, new_node_id)}"
     receive = f"swarmlet volume import --node {target} {new} -"

@@ -17,7 +17,8 @@ class Change:
         self.removed_nodes = {node.id: node for node in map(view.nodes.get, request.removed_node_ids) if node}
         self.nodes = {node.id: node for node in request.nodes if view.nodes.get(node.id) is not None}
         """The changed ones, as they would be."""
-        known = self.specs.keys() - request.foreign_service_names | {*request.other_service_names}
+        own = self.specs.keys() - request.foreign_service_names
+        known = own | set(request.other_service_names)
         self.project = known if request.is_project else set()
         """The names of the services in the files, if these are a Compose project."""
         self.orphans = {
@@ -26,6 +27,8 @@ class Change:
             if service.spec.labels.get(STACK_LABEL) == request.stack and service.spec.name not in known
         }
         """Services of the stack that its files no longer have, whether they are removed or not."""
+        # A file does not say that a service was renamed: one name goes, and another comes. If both have the
+        # same image, the new service is taken for the old one's successor, and is expected to have its data.
         by_image = {key: service for service in self.orphans.values() for key in _image_keys(service.spec)}
         self.renamed = {
             spec.name: by_image[key]
@@ -46,9 +49,11 @@ def is_stopped(spec: pb.ServiceSpec) -> bool:
 
 
 def is_same_program(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    first, second = (spec.task_template.container_spec for spec in (one, other))
+    """Whether both run the same command in some version of the same image."""
+    first = one.task_template.container_spec
+    second = other.task_template.container_spec
     has_same_image = not set(_image_keys(one)).isdisjoint(_image_keys(other))
-    return has_same_image and (first.command, first.args) == (second.command, second.args)
+    return has_same_image and first.command == second.command and first.args == second.args
 
 
 def _image_keys(spec: pb.ServiceSpec) -> list[str]:

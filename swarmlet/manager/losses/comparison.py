@@ -1,8 +1,9 @@
 """Compares the data that each slot has with what its next task has in the trial, and words the difference.
 
 A slot keeps its data if the next task mounts the same volume or path, on the same node. It may also go on
-with other data that exists, unless the data that it leaves was put in place later: that covers a copy under
-a new name, and the way back after a start on an empty volume, but not the way back from the copy.
+with other data that exists. Users do that on purpose: they copy the data into a volume with a new name, or
+return to the old volume after a start on an empty one. It is a loss only if a user has filled the slot's
+present volume more recently than the other one, because the change then goes back to outdated data.
 """
 
 from __future__ import annotations
@@ -57,10 +58,16 @@ class _Comparison:
         self.placement = self.spec.task_template.placement
         self.is_cache = ignores_claims(self.placement)
         self.is_renamed = self.name != self.former.name
-        old, new = (each.task_template.container_spec.mounts for each in (self.former, self.spec))
-        self.has_new_mounts = self.is_renamed or old != new
+        old_mounts = self.former.task_template.container_spec.mounts
+        new_mounts = self.spec.task_template.container_spec.mounts
+        self.has_new_mounts = self.is_renamed or old_mounts != new_mounts
 
     def of_slot(self, slot: SlotData) -> Iterator[pb.Loss]:
+        """A slot loses data in two ways: its next task runs on another node, or mounts something else.
+
+        A service that the change turns into a cache, with `pin_volumes: false`, may start on any node. A
+        changed mount is still reported for it.
+        """
         successor = self.trial.successor(self.outcome, slot.slot)
         # Without a successor now, a later task of a job or a global service still gets the new mounts.
         task = successor or model_task(pb.Service(spec=self.spec), slot.slot)
@@ -68,53 +75,78 @@ class _Comparison:
         mounts = self._mounts(task)
         for data in slot.data:
             if finds_data(mounts, data.name, data.target):
-                yield from () if self.is_cache else self._of_node(slot, data, successor)
+                if not self.is_cache:
+                    yield from self._of_node(slot, data, successor)
             elif data.is_unnamed and data.target not in mounts and not self.is_renamed:
-                yield from () if self.is_cache else self._of_unnamed(data, successor)
+                if not self.is_cache:
+                    yield from self._of_unnamed(data, successor)
             elif self.has_new_mounts and not is_scaled_away:
                 yield self._of_other_mount(slot, data, task, mounts)
-        if successor is not None and _node_of(successor) not in ("", slot.task.node_id):
-            yield from () if self.is_cache or not has_run(slot.task) else self._own_copies_left(slot.task)
+        changes_node = successor is not None and _node_of(successor) not in ("", slot.task.node_id)
+        if changes_node and has_run(slot.task) and not self.is_cache:
+            yield from self._task_files_left(slot.task)
 
     def of_global_service(self) -> Iterator[pb.Loss]:
         """Its slots are nodes, so none moves. But one may begin on a new node in place of one with data.
 
-        Where all nodes run it, or others keep running it, a further node is simply one more member.
+        Users tie a global database to one node by a label. When that label moves, one slot ends and another
+        begins, and the database starts empty. So the data of the slot that ran last is compared with each new
+        node. Where other slots keep running, a further node is simply one more member, and loses nothing.
         """
         outcome = self.outcome
         filled = [slot for slot in outcome.slots if any(not data.is_unnamed for data in slot.data)]
         ending = [slot for slot in filled if slot.slot in outcome.ended]
         staying = [slot for slot in filled if is_desired(slot.task) and slot.slot not in outcome.ended]
-        is_single = len(filled) == 1 and bool(self.former.task_template.placement.constraints)
-        left = ending or (filled if is_single or not staying else [])
-        last = max(left, key=lambda slot: slot.task.running_since.ToNanoseconds(), default=None)
-        new_nodes = sorted(node_id for _, node_id in outcome.successor_ids.keys() - {s.slot for s in filled})
-        for data in (each for each in (last.data if last else ()) if not each.is_unnamed):
-            for node_id in (each for each in new_nodes if not self._shares(data, each)):
+        is_tied_to_one_node = len(filled) == 1 and bool(self.former.task_template.placement.constraints)
+        if ending:
+            left = ending
+        elif is_tied_to_one_node or not staying:
+            left = filled
+        else:
+            left = []
+        if not left:
+            return
+        last = max(left, key=lambda slot: slot.task.running_since.ToNanoseconds())
+        new_slots = outcome.successor_ids.keys() - {slot.slot for slot in filled}
+        new_nodes = sorted(node_id for _, node_id in new_slots)
+        runs_nowhere = bool(ending) and not staying and not new_nodes
+        for data in last.data:
+            if data.is_unnamed:
+                continue
+            for node_id in new_nodes:
+                if self._shares(data, node_id):
+                    continue
                 if self._is_fit_to_go_on(data, data.name, node_id):
                     yield self._goes_on(data, data.name, node_id)
                 else:
-                    copy = how_to_copy(self.view, data.name, data.node_id, data.name, node_id)
-                    yield self._left_behind(data, f"keep it on {self._host(data)}; or {copy}")
-            if ending and not (staying or new_nodes or data.node_id in self.trial.change.removed_nodes):
+                    how = how_to_copy(self.view, data.name, data.node_id, data.name, node_id)
+                    yield self._left_behind(data, f"keep it on {self._host(data)}; or {how}")
+            if runs_nowhere and data.node_id not in self.trial.change.removed_nodes:
                 yield self._stops(data)
 
     # ---- the same mount
 
     def _of_node(self, slot: SlotData, data: Data, successor: pb.Task | None) -> Iterator[pb.Loss]:
+        """The next task mounts the same volume or path. Reports if it does so on another node, or on none."""
         node_id = _node_of(successor) if successor is not None else ""
         if data.node_id in self.trial.change.removed_nodes:
             # `removed_nodes` names claimed data, whether or not a service uses it.
-            yield from () if data.key or data.is_shared else [self._of_removed_node(data, node_id)]
+            if data.key is None and not data.is_shared:
+                yield self._of_removed_node(data, node_id)
         elif not data.node_id:
+            # Nobody knows which node has the data, so there is nothing to compare.
             return
         elif successor is None:
+            # The present task stays.
             yield from self._of_constraints(data)
         elif not node_id:
+            # The scheduler has found no node for the next task. The data is safe, but the service is down.
             yield from self._of_waiting(slot, data, successor)
         elif node_id == data.node_id or self._shares(data, node_id):
             yield from self._of_constraints(data)
+        # In all further cases, the next task runs on a node other than the data's.
         elif self.outcome.is_idle and not is_stopped(self.former):
+            # The change only stops or removes the service. The loss would come with a later start.
             yield self._forgotten(data)
         elif not self._fits(data.node_id) and self._is_sent_back(data, node_id):
             yield self._goes_on(data, data.name, node_id)
@@ -139,14 +171,21 @@ class _Comparison:
             yield self._loss(pb.LOSS_KIND_WAIT, text)
 
     def _of_constraints(self, data: Data) -> Iterator[pb.Loss]:
-        """Unclaimed data that a service only finds again while its constraints leave it no other node."""
-        if data.key is None and not self.placement.pin_volumes and is_path(data.name) and not data.is_shared:
-            before = self.former.task_template.placement.constraints
-            others = (node for node in self.view.nodes if node.id != data.node_id)
-            gained = [node for node in others if before and node_matches(self.placement.constraints, node)]
-            if gained and not any(node_matches(before, node) for node in gained):
-                text = f"nothing holds service {self.name} to its {data} any more, if its node is lost"
-                yield self._loss(pb.LOSS_KIND_RISK, text)
+        """Warns when a change drops the constraint that alone has kept a service with its data.
+
+        Nothing is lost today. But the data has no claim, so the next failover would start without it.
+        """
+        has_other_guard = data.key is not None or self.placement.pin_volumes
+        is_local_path = is_path(data.name) and not data.is_shared
+        before = self.former.task_template.placement.constraints
+        if has_other_guard or not is_local_path or not before:
+            return
+        others = (node for node in self.view.nodes if node.id != data.node_id)
+        allowed = [node for node in others if node_matches(self.placement.constraints, node)]
+        was_any_allowed = any(node_matches(before, node) for node in allowed)
+        if allowed and not was_any_allowed:
+            text = f"nothing holds service {self.name} to its {data} any more, if its node is lost"
+            yield self._loss(pb.LOSS_KIND_RISK, text)
 
     def _of_removed_node(self, data: Data, successor_node_id: str) -> pb.Loss:
         remedy = way_off_node(self.view, VolumeKey(data.name), data.node_id, "NODE")
@@ -167,7 +206,9 @@ class _Comparison:
         return self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
 
     def _how_to_stay(self, slot: SlotData, data: Data, successor: pb.Task) -> str:
-        host, node = self._host(data), self.view.nodes.get(data.node_id) or pb.Node()
+        """The remedy for whatever has kept the next task from the data's node."""
+        host = self._host(data)
+        node = self.view.nodes.get(data.node_id) or pb.Node()
         constraint = f"the constraint node.hostname=={host} keeps it with its data"
         if not self._fits(data.node_id) and self.name in self.trial.change.specs:
             return f"keep constraints that {host} meets"
@@ -185,7 +226,10 @@ class _Comparison:
         return constraint
 
     def _is_sent_back(self, data: Data, node_id: str) -> bool:
-        """Whether new constraints lead to a node that has the data. Chance must not choose an old copy."""
+        """Whether the user's new constraints lead to a node that has data under the same name.
+
+        If only the scheduler's choice leads there, that is a loss: the data on that node may be old.
+        """
         is_chosen = self.placement.constraints != self.former.task_template.placement.constraints
         return is_chosen and self._is_fit_to_go_on(data, data.name, node_id)
 
@@ -205,6 +249,7 @@ class _Comparison:
     def _of_other_mount(
         self, slot: SlotData, data: Data, task: pb.Task, mounts: dict[str, Storage]
     ) -> pb.Loss:
+        """The next task does not mount the data. That is a loss, unless what it mounts instead has data."""
         node_id = _node_of(task) or data.node_id
         known = claimable_names(slot.task)
         added = [name for name in claimable_names(task) if name not in known]
@@ -212,7 +257,7 @@ class _Comparison:
         if new is not None:
             candidates = [new.source] if new.source != data.name else []
         else:
-            # The target has changed too. Only a copy that a user has made can stand for the data then.
+            # The target has changed too. Only a volume that a user has filled can stand for the data then.
             candidates = [name for name in added if filled_at(self.view, name, node_id)]
         fit = [name for name in candidates if self._is_fit_to_go_on(data, name, node_id)]
         for name in fit:
@@ -244,19 +289,28 @@ class _Comparison:
         return f"keep that mount; or {copy}"
 
     def _is_fit_to_go_on(self, data: Data, name: str, node_id: str) -> bool:
-        """Whether that volume or path has data, and the slot's present data is not a later copy."""
+        """Whether that volume or path has data, and a user has not filled the slot's present one later."""
         new_at = filled_at(self.view, name, node_id)
-        return new_at is not None and new_at >= (filled_at(self.view, data.name, data.node_id) or 0)
+        present_at = filled_at(self.view, data.name, data.node_id) or 0
+        return new_at is not None and new_at >= present_at
 
     def _is_stale_copy(self, slot: SlotData, data: Data, name: str, node_id: str) -> bool:
-        """Whether a user has just made this copy, while the task went on writing to the original."""
-        was_used = any(claim.uses for claim in self.view.volume_claims.find("name", name)) or any(
-            map(has_run, self.view.tasks.find("local_volume", name))
-        )
-        can_stop = is_running(slot.task) and self.former.mode.HasField("replicated")
-        claim = self.view.volume_claims.get(data.key.claim_id) if data.key is not None else None
-        written_until = math.inf if can_stop else (claim or pb.VolumeClaim()).unused_since.ToNanoseconds()
-        return not was_used and 0 < (filled_at(self.view, name, node_id) or 0) < written_until
+        """Whether a user has copied the data into `name` while the task went on writing to the original.
+
+        The new volume then lacks the latest writes. Once a task has used it, it has writes of its own, and
+        neither of the two is simply the older one.
+        """
+        has_uses = any(claim.uses for claim in self.view.volume_claims.find("name", name))
+        if has_uses or any(map(has_run, self.view.tasks.find("local_volume", name))):
+            return False
+        # Only a replicated service can be stopped for the copying, so only there is that demanded.
+        if is_running(slot.task) and self.former.mode.HasField("replicated"):
+            written_until = math.inf
+        else:
+            claim = self.view.volume_claims.get(data.key.claim_id) if data.key is not None else None
+            written_until = (claim or pb.VolumeClaim()).unused_since.ToNanoseconds()
+        copied_at = filled_at(self.view, name, node_id) or 0
+        return 0 < copied_at < written_until
 
     # ---- words
 
@@ -272,8 +326,8 @@ class _Comparison:
         text = f"service {self.name} would start on another node, without {whose} on {self._host(data)}"
         return self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
 
-    def _own_copies_left(self, task: pb.Task) -> Iterator[pb.Loss]:
-        """Below feature level 5, each task has its own copy of a folder. Only its node can pass that on."""
+    def _task_files_left(self, task: pb.Task) -> Iterator[pb.Loss]:
+        """Below feature level 5, a folder is a directory of each task. Only its node can pass that on."""
         for target in sorted(writable_copies(task.spec.container_spec)):
             host = self.view.hostname(task.node_id)
             text = f"service {self.name} would start on another node, without its files in {target} on {host}"
@@ -323,8 +377,8 @@ class _Comparison:
         if self._fits(data.node_id) or len(fitting) != 1:
             return way_off_node(self.view, claim, data.node_id, "NODE")
         host = self.view.hostname(fitting[0].id)
-        has_copy = data.name in fitting[0].description.volumes.names
-        if has_copy or filled_at(self.view, data.name, fitting[0].id) is not None:
+        has_volume = data.name in fitting[0].description.volumes.names
+        if has_volume or filled_at(self.view, data.name, fitting[0].id) is not None:
             command = f"swarmlet volume claim --force {volume_argument(claim)} {host}"
             return f'"{command}" goes back to the data that {host} has'
         return way_off_node(self.view, claim, data.node_id, host)

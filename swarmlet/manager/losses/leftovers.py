@@ -27,14 +27,11 @@ from swarmlet.store.volumes import ignores_claims, writers_of
 
 def forgotten_data(change: Change) -> Iterator[pb.Loss]:
     """Yields each volume or path of a project's new services that lacks the data of an unused predecessor."""
-    view, stack = change.view, change.request.stack
+    view = change.view
     new = [
         (spec, name, target)
         for spec in change.specs.values()
-        if spec.name in change.project
-        and view.services.by_name(spec.name) is None
-        and spec.name not in change.renamed
-        and not ignores_claims(spec.task_template.placement)
+        if _is_new_service(change, spec)
         for name, target in _written(spec)
         if not writers_of(view, name)
     ]
@@ -44,35 +41,66 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
     stacks = {spec.labels.get(STACK_LABEL, "") for spec in specs}
     users: dict[str, list[pb.ServiceSpec]] = {}
     for spec in specs:
-        for name in claimable_names(_first_task(spec)) if spec.task_template.container_spec.mounts else ():
-            users.setdefault(name, []).append(spec)
+        if spec.task_template.container_spec.mounts:
+            for name in claimable_names(_first_task(spec)):
+                users.setdefault(name, []).append(spec)
     claims = [claim for claim in view.volume_claims if not claim.spec.released]
     claims.sort(key=lambda claim: _last_use(claim).ToNanoseconds(), reverse=True)
+    stack = change.request.stack
     for spec, name, target in new:
         found: list[tuple[str, pb.Loss]] = []
-        for claim in (each for each in claims if each.spec.name != name):
+        for claim in claims:
+            if claim.spec.name == name:
+                continue
             project = _former_project(claim, stack, spec, name, target)
             if not project or filled_at(view, claim.spec.name, claim.spec.node_id) is None:
                 continue
-            is_plain = project == stack or _has_same_key(claim.spec.name, project, name, stack)
-            if mounting := users.get(claim.spec.name, []):
+            mounting = users.get(claim.spec.name, [])
+            if mounting:
+                # The data was not forgotten if this project still mounts it, or only other programs do.
                 if project == stack or not any(is_same_program(spec, each) for each in mounting):
                     continue
             elif project != stack and project in stacks:
                 # A project that is still deployed has dropped that data on purpose, and is not this one.
                 continue
-            # Beside a running project, this may well be a second one, as for staging.
             is_unused = all(map(is_stopped, mounting))
-            is_lacking = is_plain and (_is_new(view, name) or _is_early_copy(view, name, claim))
-            if is_unused and (is_lacking or (not _is_new(view, name) and _was_succeeded(view, name, claim))):
-                found.append((project, _refusal(change, spec, name, claim, project)))
-            elif _is_new(view, name) and (is_plain or is_unused):
-                found.append((project, _warning(change, spec, name, claim.spec, project)))
+            if loss := _judge(change, spec, name, claim, project, is_unused=is_unused):
+                found.append((project, loss))
         yield from _relevant(found, stack)
 
 
+def _is_new_service(change: Change, spec: pb.ServiceSpec) -> bool:
+    """Whether it is a project's service that keeps data, and has no predecessor for `comparison`."""
+    has_predecessor = change.view.services.by_name(spec.name) is not None or spec.name in change.renamed
+    keeps_data = not ignores_claims(spec.task_template.placement)
+    return spec.name in change.project and keeps_data and not has_predecessor
+
+
+def _judge(
+    change: Change, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str, *, is_unused: bool
+) -> pb.Loss | None:
+    """Decides whether a service that starts on `name` should have had the data that `project` has claimed.
+
+    A refusal stops a deployment, so it needs strong evidence. Nobody may be using the old data: beside a
+    running project, this may well be a second one, as for staging. And either the file calls the volume what
+    the old file called it, or a user has copied the data from this volume into the other one. With only a
+    part of that evidence, a start on a new volume gets a warning.
+    """
+    view = change.view
+    stack = change.request.stack
+    is_same_volume = project == stack or _has_same_key(claim.spec.name, project, name, stack)
+    is_new = _is_new(view, name)
+    lacks_data = is_same_volume and (is_new or _is_early_copy(view, name, claim))
+    is_outdated = not is_new and _was_succeeded(view, name, claim)
+    if is_unused and (lacks_data or is_outdated):
+        return _refusal(change, spec, name, claim, project)
+    if is_new and (is_same_volume or is_unused):
+        return _warning(change, spec, name, claim.spec, project)
+    return None
+
+
 def _relevant(found: list[tuple[str, pb.Loss]], stack: str) -> list[pb.Loss]:
-    """Chooses among the losses by project, which begin with the data that was used last."""
+    """Chooses which losses to report. Each comes with its project; the data that was used last is first."""
     refusals: dict[str, pb.Loss] = {}
     for project, loss in found:
         if loses_data(loss):
@@ -131,6 +159,7 @@ def _written(spec: pb.ServiceSpec) -> Iterator[tuple[str, str]]:
 
 def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, name: str, target: str) -> str:
     """Returns the project in which the claimed data had the place that `name` has now; else empty."""
+    # A project's name is the prefix of its services and volumes. The rest of a name outlasts a renaming.
     key = spec.name.removeprefix(stack)
     suffix = name.removeprefix(stack) if name.startswith(f"{stack}_") else None
     uses = [each for each in claim.uses if each.target == target and each.stack]
@@ -165,7 +194,8 @@ def _warning(
 
 
 def _refusal(change: Change, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str) -> pb.Loss:
-    view, old = change.view, claim.spec
+    view = change.view
+    old = claim.spec
     node = view.nodes.get(old.node_id) or pb.Node()
     copy = how_to_copy(view, old.name, old.node_id, name, old.node_id)
     left = f"that project {project} has left in {describe_claimed(old.name)} on {old.hostname}"

@@ -1,4 +1,4 @@
-"""Makes a change on a copy of the state, and lets the real scheduler place the tasks that follow from it.
+"""Makes a change on a scratch copy of the swarm's state, and lets the real scheduler place the new tasks.
 
 Only services that may have data take part, with the tasks that can decide where theirs go. So the cost
 depends on the change, and hardly on the size of the swarm.
@@ -77,12 +77,13 @@ class LossTrial(Trial):
         self._owners = {name for name, _ in view.volume_claims.index_keys("owner")} if is_needed else set()
 
     def run(self) -> Iterator[None]:
+        """Fills `outcomes`: first with the data that each slot has now, then with each slot's next task."""
         for outcome, tasks in self._affected:
             if (yield from _may_have_data(outcome, tasks, self._owners)):
                 self.outcomes.append(outcome)
                 yield from self._leave_out(outcome, tasks)
         if self.outcomes or self.change.removed_nodes:
-            yield from self._copy()
+            yield from self._copy_state()
         for outcome in self.outcomes:
             for slot in slots_with_data(self.before, outcome.former) if outcome.former else ():
                 outcome.slots.append(slot)
@@ -92,6 +93,7 @@ class LossTrial(Trial):
         if not lasting:
             return
         services = [self.put_service(each.spec) for each in lasting]
+        # A change that turns pinning on makes claims where the tasks run now, before it replaces any.
         yield from self.reconcile(VolumeClaims(), [("service", service.id) for service in services])
         yield from self._remove_and_change()
         for outcome, service in zip(lasting, services, strict=True):
@@ -126,31 +128,41 @@ class LossTrial(Trial):
             yield
         outcome.left_out = {task.slot for task in replicas} - slots
 
-    def _copy(self) -> Iterator[None]:
+    def _copy_state(self) -> Iterator[None]:
+        """Fills `before` and `view` with as little of the swarm's state as can decide a placement.
+
+        That is the tasks of the services in the trial, and other tasks that share a volume or path with them.
+        Of all further tasks, only the room that they take matters, and only if a new task needs room too.
+        """
         for value in self._objects:
             self._add(value)
             yield
-        own = {each.former.id: each.left_out for each in self.outcomes if each.former is not None}
+        left_out = {each.former.id: each.left_out for each in self.outcomes if each.former is not None}
         models = [model_task(pb.Service(spec=each.spec), (1, "")) for each in self.outcomes]
         names = {name for task in models for name in claimable_names(task)}
         needs_room = any(map(_takes_room, models))
+
+        def competes_for_room(task: pb.Task) -> bool:
+            return needs_room and is_occupying(task) and _takes_room(task)
+
         for task in self._tasks:
-            if task.service_id in own and task.slot not in own[task.service_id]:
-                self._add(task)
-                names.update(claimable_names(task))
-            elif task.service_id in own and needs_room and is_occupying(task) and _takes_room(task):
-                self.view.tasks.put(_room_of(task))
+            if task.service_id in left_out:
+                if task.slot not in left_out[task.service_id]:
+                    self._add(task)
+                    names.update(claimable_names(task))
+                elif competes_for_room(task):
+                    self.view.tasks.put(_room_of(task))
             yield
         for task in self._tasks:
-            if task.service_id not in own and (is_occupying(task) or is_desired(task)):
-                takes_room = needs_room and is_occupying(task) and _takes_room(task)
+            if task.service_id not in left_out and (is_occupying(task) or is_desired(task)):
                 if not names.isdisjoint(claimable_names(task)):
                     self._add(task)
-                elif takes_room:
+                elif competes_for_room(task):
                     self.view.tasks.put(_room_of(task))
             yield
         for service in self._services:
-            has_tasks = self.before.tasks.count("service", service.id) or service.id in own
+            has_tasks = self.before.tasks.count("service", service.id) or service.id in left_out
+            # `removed_nodes.unused_volumes` needs every service that names a volume.
             has_mounts = self.change.removed_nodes and service.spec.task_template.container_spec.mounts
             if has_tasks or has_mounts or self.before.tasks.count("one_off", service.id):
                 self._add(service)
@@ -183,7 +195,9 @@ class LossTrial(Trial):
 
     def _replace_tasks(self, outcome: Outcome, service: pb.Service) -> Iterator[None]:
         """Does what the orchestrator would, but for all slots at once."""
-        view, change, spec = self.view, self.change, outcome.spec
+        view = self.view
+        change = self.change
+        spec = outcome.spec
         current = self.before.services.by_name(spec.name)
         if current is not None and is_stopped(current.spec):
             yield from self._forget_tasks(service.id)
@@ -253,18 +267,20 @@ class LossTrial(Trial):
 
         A task that only waits because they are down, paused or drained leaves its data when one returns.
         """
-        waiting = [
-            slot
-            for outcome in self.outcomes
-            for slot in outcome.slots
-            if (task := self.successor(outcome, slot.slot))
-            and task.status.state == pb.TASK_STATE_PENDING
-            and self.before.tasks.get(task.id) is None
-        ]
-        homes = {data.node_id for slot in waiting for data in slot.data}
+        homes: set[str] = set()
+        for outcome in self.outcomes:
+            for slot in outcome.slots:
+                task = self.successor(outcome, slot.slot)
+                if task is None or task.status.state != pb.TASK_STATE_PENDING:
+                    continue
+                if self.before.tasks.get(task.id) is None:
+                    homes.update(data.node_id for data in slot.data)
+        # The nodes with the data stay away: the danger is that another node returns first.
         unchanged = (node for node in self.view.nodes if node.id not in self.change.nodes)
-        away = [node for node in unchanged if homes and node.id not in homes and not takes_tasks(node)]
-        for task in self.view.tasks.find("state", pb.TASK_STATE_PENDING) if away else ():
+        away = [node for node in unchanged if node.id not in homes and not takes_tasks(node)]
+        if not homes or not away:
+            return False
+        for task in self.view.tasks.find("state", pb.TASK_STATE_PENDING):
             if self.before.tasks.get(task.id) is not None:
                 # Those nodes would take it without this change too.
                 self.end_task(task.id)
@@ -273,7 +289,7 @@ class LossTrial(Trial):
             node.spec.availability = pb.NODE_AVAILABILITY_ACTIVE
             node.description.ClearField("departure")
             self.view.nodes.put(node)
-        return bool(away)
+        return True
 
 
 def _affected(change: Change) -> Iterator[Outcome]:
@@ -289,9 +305,12 @@ def _affected(change: Change) -> Iterator[Outcome]:
     for service in change.removed.values():
         if service.id not in succeeded:
             yield Outcome(service, service.spec, is_removed=True)
-    if not (change.nodes or change.removed_nodes):
+    node_ids = (*change.nodes, *change.removed_nodes)
+    if not node_ids:
         return
-    tasks = [task for i in (*change.nodes, *change.removed_nodes) for task in view.tasks.find("node", i)]
+    # A changed node may lose its tasks, or take pending ones. A removed node may have the data of any
+    # service, also of one that has no task there now.
+    tasks = [task for node_id in node_ids for task in view.tasks.find("node", node_id)]
     touched = {task.service_id for task in (*tasks, *view.tasks.find("state", pb.TASK_STATE_PENDING))}
     for service in view.services:
         spec = service.spec
@@ -302,7 +321,8 @@ def _affected(change: Change) -> Iterator[Outcome]:
 
 
 def _matters(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
-    old, new = current.task_template, spec.task_template
+    old = current.task_template
+    new = spec.task_template
     if is_stopped(current) and is_stopped(spec):
         # The rest is looked at when it is started.
         return old.placement != new.placement or old.container_spec.mounts != new.container_spec.mounts
@@ -311,12 +331,15 @@ def _matters(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
 
 
 def _gains_or_loses_node(change: Change, spec: pb.ServiceSpec) -> bool:
+    """Whether a change of nodes may alter where the service's constraints let it run."""
     constraints = spec.task_template.placement.constraints
-    return bool(constraints) and any(
-        is_global(spec.mode)
-        or node_matches(constraints, node) != node_matches(constraints, change.view.nodes.get(i) or node)
-        for i, node in change.nodes.items()
-    )
+    if not constraints:
+        return False
+    for node_id, changed in change.nodes.items():
+        present = change.view.nodes.get(node_id) or changed
+        if is_global(spec.mode) or node_matches(constraints, changed) != node_matches(constraints, present):
+            return True
+    return False
 
 
 def _removed_namesake(view: Tables, spec: pb.ServiceSpec) -> pb.Service | None:
@@ -333,12 +356,14 @@ def _may_have_data(outcome: Outcome, tasks: list[pb.Task], owners: Set[str]) -> 
     yield
     former = outcome.former
     if written_paths(pb.Task(spec=outcome.spec.task_template)):
+        # Even a new service may become the second writer of a path.
         return True
     if former is None or all(ignores_claims(s.task_template.placement) for s in (former.spec, outcome.spec)):
         return False
     model = model_task(former, (1, ""))
     if claimable_names(model) or writable_copies(model.spec.container_spec) or former.spec.name in owners:
         return True
+    # The spec names no data. But an image may declare volumes, and an earlier spec may have had some.
     for task in tasks:
         is_older = task.spec_version.index != former.spec_version.index
         if task.status.container_status.unnamed_volumes or (is_older and claimable_names(task)):

@@ -46,8 +46,12 @@ def _unsent_files(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Iterator[pb.
 
 def _shared_names(change: Change, spec: pb.ServiceSpec, current: pb.Service | None) -> Iterator[pb.Loss]:
     """The services of other stacks with which this one begins to answer to one name on a network."""
-    view, stack = change.view, spec.labels.get(STACK_LABEL)
-    new = _names(view, spec) - (set() if current is None else _names(view, current.spec)) if stack else set()
+    view = change.view
+    stack = spec.labels.get(STACK_LABEL)
+    if not stack:
+        return
+    known = set() if current is None else _names(view, current.spec)
+    new = _names(view, spec) - known
     for network_id in sorted({network_id for network_id, _ in new}):
         network = (view.networks.get(network_id) or pb.Network()).spec.name
         for other in view.services.find("network", network_id):

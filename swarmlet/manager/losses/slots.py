@@ -67,8 +67,11 @@ def slots_with_data(view: Tables, service: pb.Service) -> Iterator[SlotData]:
         by_slot.setdefault(slot_of(task), []).append(task)
     has_tasks = any(is_desired(task) for tasks in by_slot.values() for task in tasks)
     if not has_tasks and not is_global(service.spec.mode):
-        for number in range(max(service.spec.mode.replicated.stopped_replicas, 1)):
-            by_slot.setdefault((number + 1, ""), [])
+        # The swarm deletes the tasks of a stopped service, but their data stays. So each replica that it
+        # had before the stop still counts as a slot.
+        replicas = max(service.spec.mode.replicated.stopped_replicas, 1)
+        for number in range(1, replicas + 1):
+            by_slot.setdefault((number, ""), [])
     for slot, tasks in sorted(by_slot.items()):
         last = max(filter(has_run, tasks), key=_recency, default=None) or model_task(service, slot)
         yield SlotData(slot, last, [*_named(view, service, last), *_unnamed(view, last)])
@@ -83,11 +86,7 @@ def filled_at(view: Tables, name: str, node_id: str) -> int | None:
     if node is None:
         return None
     if is_path(name):
-        for claim in view.volume_claims.find("name", name):
-            if claim.spec.node_id == node_id and claim.has_data and not claim.spec.released:
-                return claim.chosen_at.ToNanoseconds()
-        earlier = (task for task in view.tasks.find("local_volume", name) if task.node_id == node_id)
-        return 0 if any(has_run(task) and name in written_paths(task) for task in earlier) else None
+        return _path_filled_at(view, name, node_id)
     inventory = node.description.volumes
     # What a silent node has last reported as empty may have been written to since.
     is_empty = name in inventory.empty and node.status.state == pb.NODE_STATE_READY
@@ -98,18 +97,34 @@ def filled_at(view: Tables, name: str, node_id: str) -> int | None:
     return next((each.at.ToNanoseconds() for each in inventory.imported if each.name == name), 0)
 
 
+def _path_filled_at(view: Tables, path: str, node_id: str) -> int | None:
+    """Nodes do not list their paths. Only a claim, or a task that has written there, tells of data."""
+    for claim in view.volume_claims.find("name", path):
+        if claim.spec.node_id == node_id and claim.has_data and not claim.spec.released:
+            return claim.chosen_at.ToNanoseconds()
+    earlier = (task for task in view.tasks.find("local_volume", path) if task.node_id == node_id)
+    was_written = any(has_run(task) and path in written_paths(task) for task in earlier)
+    return 0 if was_written else None
+
+
 def _recency(task: pb.Task) -> tuple[bool, object]:
     """A task that still runs counts before a later one that has failed."""
     return is_running(task), age_order(task)
 
 
 def _named(view: Tables, service: pb.Service, task: pb.Task) -> Iterator[Data]:
+    """The named volumes and the paths in which the task's slot has data.
+
+    The best evidence counts. A claim is certain, because the scheduler follows it. Without one, the data is
+    where the slot's last task ran. If no task is left either, only the nodes' inventories can tell.
+    """
     storages = data_storages(view, task.spec)
     keys = {key.name: key for key in claimable_keys(view, task)} if storages else {}
     for storage in storages:
         name = name_for(task, storage)
         claim = claim_of(view, keys[name]) if name in keys else None
         if claim is not None:
+            # A claim is made before the first task starts, when there is nothing to lose yet.
             if claim.has_data or has_run(task):
                 node = view.nodes.get(claim.spec.node_id)
                 shared = node is not None and is_shared(node, name)
@@ -122,7 +137,9 @@ def _named(view: Tables, service: pb.Service, task: pb.Task) -> Iterator[Data]:
             elif node is None and is_running(task):
                 yield Data(name, storage.target, "")
         elif nodes := _possible_nodes(view, service, task, storage):
-            yield Data(name, storage.target, nodes[0].id if len(nodes) == 1 else "")
+            # With several candidates it is known that there is data, but not where.
+            node_id = nodes[0].id if len(nodes) == 1 else ""
+            yield Data(name, storage.target, node_id)
 
 
 def _is_still_there(view: Tables, task: pb.Task, name: str, node: pb.Node) -> bool:
@@ -139,7 +156,10 @@ def _is_still_there(view: Tables, task: pb.Task, name: str, node: pb.Node) -> bo
 def _possible_nodes(view: Tables, service: pb.Service, task: pb.Task, storage: Storage) -> list[pb.Node]:
     """The nodes that may have the unclaimed data of a slot whose tasks are gone, as after a stop."""
     name = name_for(task, storage)
-    if not task.slot or (task.slot > 1 and name == storage.source):
+    is_global_task = not task.slot
+    # Data whose name is the same for all replicas is counted once, for the first of them.
+    is_counted_already = task.slot > 1 and name == storage.source
+    if is_global_task or is_counted_already:
         return []
     if storage.is_path:
         # Nodes do not list their paths. A service that was created without replicas has never run.
@@ -164,6 +184,7 @@ def _unnamed(view: Tables, task: pb.Task) -> Iterator[Data]:
         node = view.nodes.get((claim_of(view, key) or pb.VolumeClaim()).spec.node_id)
         if node is not None and volume.name not in node.description.volumes.unwritten:
             yield Data(volume.name, volume.target, node.id, key, is_unnamed=True)
+    # Unclaimed ones count only while their task is wanted: no later task would have got them anyway.
     if is_desired(task) and not task.HasField("job_iteration"):
         volumes = (*task.unnamed_volumes, *task.status.container_status.unnamed_volumes)
         names = {volume.target: volume.name for volume in volumes}

@@ -24,6 +24,10 @@ _RISK = "which can destroy a database"
 
 
 def volume_writers(change: Change) -> Iterator[pb.Loss]:
+    """Yields the volumes that get a second writer: another task of one service, or another service.
+
+    Only what this change adds is reported. Writers that share a volume already must stay deployable.
+    """
     view = change.view
     writers: dict[str, list[pb.ServiceSpec]] = {}
     for spec in change.specs.values():
@@ -33,10 +37,13 @@ def volume_writers(change: Change) -> Iterator[pb.Loss]:
             yield _loss(spec, warning, "", has_data=has_data)
         known = _volumes(change, current.spec) if current is not None else {}
         new = [each for name, each in _volumes(change, spec).items() if name not in known]
-        for each in change.specs_after() if new and not writers else ():
-            for name in _volumes(change, each):
-                writers.setdefault(name, []).append(each)
-        for storage in (each for each in new if ".Service" not in each.source):
+        if new and not writers:
+            # This reads all services of the swarm, so it is done at most once.
+            writers = _writers_by_volume(change)
+        for storage in new:
+            if ".Service" in storage.source:
+                # The template gives each service a volume of its own.
+                continue
             for other in writers[storage.source]:
                 if other.name != spec.name and _excludes(change, spec, other, storage):
                     has_data = _has_data(change, storage.source)
@@ -45,7 +52,8 @@ def volume_writers(change: Change) -> Iterator[pb.Loss]:
 
 def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]:
     """Yields the paths on which a task of the service would begin to write beside another."""
-    spec, change = outcome.spec, trial.change
+    spec = outcome.spec
+    change = trial.change
     if outcome.is_idle or allows_writers(spec) or spec.name not in change.specs:
         return
     current = trial.before.services.by_name(spec.name)
@@ -72,6 +80,14 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
     yield from _overlapping(trial, outcome)
 
 
+def _writers_by_volume(change: Change) -> dict[str, list[pb.ServiceSpec]]:
+    writers: dict[str, list[pb.ServiceSpec]] = {}
+    for spec in change.specs_after():
+        for name in _volumes(change, spec):
+            writers.setdefault(name, []).append(spec)
+    return writers
+
+
 def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.ServiceSpec]:
     """The services whose tasks in other slots write to the path on the task's node, after the change."""
     found = {}
@@ -90,13 +106,17 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
 
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     """With start-first, the scheduler keeps two tasks from one volume, but not from one path."""
-    spec, former = outcome.spec, outcome.former
+    spec = outcome.spec
+    former = outcome.former
     if former is None or former.spec.name != spec.name or is_job(spec.mode):
         return
-    is_new = spec.update_config.order == pb.UPDATE_ORDER_START_FIRST != former.spec.update_config.order
+    is_start_first = spec.update_config.order == pb.UPDATE_ORDER_START_FIRST
+    was_start_first = former.spec.update_config.order == pb.UPDATE_ORDER_START_FIRST
+    if was_start_first or not is_start_first or trial.change.request.is_rollback:
+        return
     kept = {each.source for each in storages(spec.task_template) if each.is_path}
     paths = {data.name for slot in outcome.slots for data in slot.data if is_path(data.name)} & kept
-    for path in sorted(paths) if is_new and not trial.change.request.is_rollback else ():
+    for path in sorted(paths):
         text = f"with start-first, two tasks of service {spec.name} write to path {path} during an update"
         yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_INTENDED}", has_data=True)
 
@@ -117,8 +137,10 @@ def _excludes(change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, stora
     if allows_writers(spec) or allows_writers(other):
         return False
     if other.name in change.orphans:
+        # Most likely the service was renamed, and would run beside its former self.
         return True
     if storage.is_path:
+        # Different programs often share a path on purpose, as a server and its backup do.
         return is_same_program(spec, other)
     if storage not in storages(spec.task_template):
         # A project's folder, which is meant to be shared.
@@ -142,5 +164,6 @@ def _two_services(
 
 
 def _loss(spec: pb.ServiceSpec, text: str, remedy: str, *, has_data: bool) -> pb.Loss:
+    # Where no data exists yet, a second writer destroys nothing, and gets only a warning.
     kind = pb.LOSS_KIND_SECOND_WRITER if has_data else pb.LOSS_KIND_RISK
     return pb.Loss(kind=kind, service=spec.name, text=text, remedy=remedy)

@@ -19,11 +19,15 @@ def required_node(view: Tables, task: pb.Task, name: str) -> str:
     """The node with what the only replica has written to the folder, or is meant to read; else empty."""
     if task.one_off or has_replicas(view, task):
         return ""
-    written, last = written_copies(view, name), _last_of_slot(view, task).node_id
-    if any(node.id == last for node in written):
-        return last
+    written = written_copies(view, name)
+    last_node_id = _last_of_slot(view, task).node_id
+    if any(node.id == last_node_id for node in written):
+        return last_node_id
+    if last_node_id:
+        # The slot has run without that data, so it does not wait for it now.
+        return ""
     fitting = [node.id for node in written if node_matches(task.spec.placement.constraints, node)]
-    return fitting[0] if len(fitting) == 1 and not last else ""
+    return fitting[0] if len(fitting) == 1 else ""
 
 
 def preferred_node(view: Tables, task: pb.Task) -> str:
@@ -36,12 +40,12 @@ def preferred_node(view: Tables, task: pb.Task) -> str:
         return ""
     last = _last_of_slot(view, task)
     written = [node.id for name in names for node in written_copies(view, name)]
-    if last.node_id in written or _replaces_copy(task, last):
+    if last.node_id in written or _inherits_task_files(task, last):
         return last.node_id
     if not names:
         return ""
     if has_replicas(view, task) and not task.one_off:
-        # Replicas are spread, but first over the copies that have data.
+        # Replicas are spread, but first over the nodes on which the folder has data.
         used = {each.node_id for each in view.tasks.find("service", task.service_id) if is_desired_up(each)}
         free = sorted(set(written) - used) if not last.node_id else []
         return free[task.slot - 1] if task.slot <= len(free) else last.node_id
@@ -56,7 +60,7 @@ def takes_over_data(view: Tables, task: pb.Task, old: pb.Task, node_id: str) -> 
     names = folder_names(task.spec.container_spec)
     if old.node_id != node_id:
         return False
-    if _replaces_copy(task, old):
+    if _inherits_task_files(task, old):
         return True
     mounts = task.spec.container_spec.mounts
     written = (mount.source for mount in mounts if mount.source in names and not mount.read_only)
@@ -66,11 +70,15 @@ def takes_over_data(view: Tables, task: pb.Task, old: pb.Task, node_id: str) -> 
     )
 
 
-def _replaces_copy(task: pb.Task, old: pb.Task) -> bool:
-    """Whether the task has a volume where the old one had its own copy; its node passes the data on."""
-    before, after = ({m.target for m in local_mounts(each.spec)} for each in (old, task))
-    copies = tuple(f"{target}/" for target in writable_copies(old.spec.container_spec))
-    return any(f"{target}/".startswith(copies) for target in after - before)
+def _inherits_task_files(task: pb.Task, old: pb.Task) -> bool:
+    """Whether the task has a volume where the old one had a directory of its own, as below feature level 5.
+
+    The old task's node passes what was written there on to the volume.
+    """
+    before = {mount.target for mount in local_mounts(old.spec)}
+    after = {mount.target for mount in local_mounts(task.spec)}
+    directories = tuple(f"{target}/" for target in writable_copies(old.spec.container_spec))
+    return any(f"{target}/".startswith(directories) for target in after - before)
 
 
 def _last_of_slot(view: Tables, task: pb.Task) -> pb.Task:

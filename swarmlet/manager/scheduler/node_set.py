@@ -78,7 +78,8 @@ class NodeInfo:
 
     def update(self, tasks: Iterable[pb.Task]) -> None:
         """Books what has changed since the last call; `tasks` are all that the node has now."""
-        before, self._versions = self._versions, {}
+        before = self._versions
+        self._versions = {}
         for task in tasks:
             task_id = task.id
             version = self._versions[task_id] = task.version.index

@@ -136,7 +136,8 @@ def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
 
 def _left_its_node(change: Change) -> bool:
     """Whether the task no longer uses what it used."""
-    old, new = change.old, change.new
+    old = change.old
+    new = change.new
     if not isinstance(old, pb.Task) or not is_occupying(old):
         return False
     return not isinstance(new, pb.Task) or not is_occupying(new) or old.desired_state != new.desired_state

@@ -27,7 +27,10 @@ def may_run_twice(view: Tables, task: pb.Task) -> bool:
     if task.HasField("job_iteration"):
         return False
     placement = placement_of(view, task)
-    if ignores_claims(placement) and not (placement.single_writer or placement.sticky_volumes):
+    wants_protection = placement.single_writer or placement.sticky_volumes
+    if ignores_claims(placement) and not wants_protection:
         # The user has said that the data does not matter.
         return True
-    return not (volumes_of(task) or data_storages(view, task.spec, task.node_id) or unnamed_data(view, task))
+    # Two tasks with data would each accept writes that the other lacks, and only one of them can stay.
+    has_data = volumes_of(task) or data_storages(view, task.spec, task.node_id) or unnamed_data(view, task)
+    return not has_data

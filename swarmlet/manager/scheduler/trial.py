@@ -1,4 +1,4 @@
-"""Runs the real scheduler on a copy of the state, to find the tasks of a plan that would get no node.
+"""Runs the real scheduler on a scratch copy of the swarm's state, to find the tasks that would get no node.
 
 `manager.losses` uses the same trial to find where tasks would go. Nothing is committed. It works in small
 steps, on any manager.
@@ -97,7 +97,8 @@ class Trial:
     def end_task(self, task_id: str) -> None:
         task = pb.Task()
         task.CopyFrom(self.view.tasks.get(task_id) or task)
-        task.desired_state = task.status.state = pb.TASK_STATE_SHUTDOWN
+        task.desired_state = pb.TASK_STATE_SHUTDOWN
+        task.status.state = pb.TASK_STATE_SHUTDOWN
         self._put(task)
 
     def reconcile(self, controller: Controller, keys: Iterable[Key]) -> Iterator[None]:
@@ -150,6 +151,7 @@ class Trial:
         """Returns a task as the allocator hands it to the scheduler, but without addresses."""
         task = model_task(service, slot)
         task.id = next(self._ids)
+        # Old enough to claim at once: a trial does not wait for the nodes' next reports.
         task.created_at.FromDatetime(self._now - INVENTORY_DELAY)
         for attachment in service.spec.task_template.networks:
             if (network := self.view.networks.get(attachment.target)) is not None:
@@ -182,7 +184,7 @@ class _PlacementTrial(Trial):
         self.unplaced: dict[str, list[pb.UnplacedTasks]] = {}
 
     def run(self, objects: list[StoredObject]) -> Iterator[None]:
-        yield from self._copy(objects)
+        yield from self._copy_state(objects)
         # Scheduled jobs run later, beside all the rest.
         for is_scheduled in (False, True):
             specs = [s for s in self._request.specs if (schedule_of(s.mode) is not None) == is_scheduled]
@@ -193,7 +195,7 @@ class _PlacementTrial(Trial):
                 if spec.name in self.unplaced and (service := self.view.services.by_name(spec.name)):
                     yield from self._report(service)
 
-    def _copy(self, objects: list[StoredObject]) -> Iterator[None]:
+    def _copy_state(self, objects: list[StoredObject]) -> Iterator[None]:
         removed = set(self._request.removed_service_ids)
         names = {spec.name for spec in self._request.specs}
         for value in objects:
@@ -215,7 +217,8 @@ class _PlacementTrial(Trial):
         tasks = [] if current is None else view.tasks.find("service", current.id)
         changes = task_changes(None if current is None else current.spec, spec, tasks, nodes)
         if schedule_of(spec.mode) is not None:
-            changes.removed, changes.created = list(filter(is_desired, tasks)), slots_of(spec, nodes.values())
+            changes.removed = list(filter(is_desired, tasks))
+            changes.created = slots_of(spec, nodes.values())
         if (number := len(changes.created) + len(changes.replaced)) > self._tasks_left:
             return
         self._tasks_left -= number

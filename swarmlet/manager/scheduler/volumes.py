@@ -93,28 +93,31 @@ class Bindings:
         self._located: dict[tuple[VolumeKey, str], str | _Undecided] = {}
 
     def of(self, task: pb.Task) -> Binding:
+        """Returns where the task's data lets it run."""
         binding = Binding()
-        folders, unclaimed = folder_names(task.spec.container_spec), []
+        folders = folder_names(task.spec.container_spec)
+        unclaimed_folders = []
         for key in claimable_keys(self._view, task):
             claim = claim_of(self._view, key)
             if claim is None and key.name in folders:
-                unclaimed.append(key.name)
+                # A project's folder is claimed only after a task has written to it.
+                unclaimed_folders.append(key.name)
                 continue
             if claim is None and not is_pinned(self._view, placement_of(self._view, task)):
+                # A service that is not pinned follows the claims of others, but makes none.
                 continue
             binding.keys.append(key)
             try:
                 self._bind(binding, key, claim, task)
             except _Undecided as error:
                 return Binding(problem=str(error))
-        for name in unclaimed:
+        # A folder may have data before the leader has claimed it. Claims take precedence over that.
+        for name in unclaimed_folders:
             if not binding.node_id and (node_id := required_node(self._view, task, name)):
                 binding.node_id = node_id
                 binding.waiting = f"waits for {self._view.hostname(node_id)}, which has its volume {name}"
         if (folders or binding.is_new) and not binding.preferred_id:
-            binding.preferred_id = preferred_node(self._view, task)
-            if not binding.preferred_id and not (task.node_id or has_replicas(self._view, task)):
-                binding.preferred_id = next(filter(None, map(self._placed.get, folders)), "")
+            binding.preferred_id = self._preferred_node(task, folders)
         binding.folders = folders
         binding.shared_paths = self._shared_paths(task)
         return binding
@@ -131,6 +134,14 @@ class Bindings:
         nodes.update(self._planned.get(key.name, {}))
         return {node_id for replica, node_id in nodes.items() if replica != key.replica}
 
+    def _preferred_node(self, task: pb.Task, folders: list[str]) -> str:
+        """The node of the folders' data or other users, also of those that this pass has just placed."""
+        if node_id := preferred_node(self._view, task):
+            return node_id
+        if task.node_id or has_replicas(self._view, task):
+            return ""
+        return next(filter(None, map(self._placed.get, folders)), "")
+
     def _shared_paths(self, task: pb.Task) -> list[str]:
         placement = placement_of(self._view, task)
         if not (task.slot and placement.pin_volumes) or self._view.feature_level < PATH_CLAIMS_LEVEL:
@@ -139,19 +150,23 @@ class Bindings:
         return [path for path in paths if locate_path(self._view, task, path, placement).is_shared]
 
     def _bind(self, binding: Binding, key: VolumeKey, claim: pb.VolumeClaim | None, task: pb.Task) -> None:
+        """Binds the task to the node of one volume or path. Raises _Undecided if the task has to wait."""
         if claim is not None and is_moving(claim):
             target = self._view.hostname(claim.move.target_node_id)
             raise _Undecided(f"waits while its volume {key.name} is moved to {target}")
         unclaimed_id = self._locate_path(binding, key, task) if is_path(key.name) else ""
         if claim is not None:
-            node_id, hostname = claim.spec.node_id, claim.spec.hostname
+            node_id = claim.spec.node_id
+            hostname = claim.spec.hostname
             node = self._view.nodes.get(node_id)
             if node is not None and is_superseded(self._view, key.name, node):
+                # The claim is older than the mark on the node's disk, as after a restore of the swarm.
                 raise _Undecided(_superseded(self._view, key, node))
         else:
             binding.is_new = True
             released = self._view.volume_claims.get(key.claim_id)
             released_id = released.spec.node_id if released is not None else ""
+            # After a release, the task returns to the former node if it can, but does not wait for it.
             if released_id not in self.taken_nodes(key):
                 binding.preferred_id = binding.preferred_id or released_id
             node_id = unclaimed_id or self._planned.get(key.name, {}).get(key.replica, "")
@@ -206,22 +221,32 @@ class Bindings:
         return found
 
     def _locate(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
-        """The node that has an unclaimed volume; empty if none has it."""
+        """Returns the node that has the data of an unclaimed volume; empty if the volume is new.
+
+        The answer becomes a claim, so a wrong one would hide the real data for good. It is given only if
+        exactly one node can have the data. In every other case this raises _Undecided, and a user chooses.
+        """
         view = self._view
         if len(view.volume_claims) >= CLAIMS_MAX:
             raise _Undecided(f"cannot claim its volume {key.name}: there are {CLAIMS_MAX} claims already")
         users = [user for user in users_of(view, key) if is_occupying(user)]
         serving = {user.node_id for user in users if is_serving(view, user)}
         if len(serving) == 1:
+            # What a running task uses is the current data, whatever other nodes have.
             return serving.pop()
+
         ids = {node.id for node in view.nodes.find("volume", key.name)} | {user.node_id for user in users}
         ids -= {released_id, *self.taken_nodes(key)}
         holders = without_former([node for node in map(view.nodes.get, ids) if node is not None])
-        old = [node for node in holders if is_superseded(view, key.name, node)]
-        holders = [node for node in holders if node not in old]
-        # Beside the claims of other replicas, a superseded copy is one that they left behind.
-        if old and not holders and (released_id or not self.taken_nodes(key)):
-            raise _Undecided(_superseded(view, key, min(old, key=lambda node: node.id)))
+        superseded = [node for node in holders if is_superseded(view, key.name, node)]
+        holders = [node for node in holders if node not in superseded]
+        # If only superseded data is left, newer data has existed and is missing. But beside the claims of
+        # other replicas, a superseded volume is one that they have left behind, and this replica is new.
+        is_new_replica = not released_id and bool(self.taken_nodes(key))
+        if superseded and not holders and not is_new_replica:
+            raise _Undecided(_superseded(view, key, min(superseded, key=lambda node: node.id)))
+
+        # Constraints choose among the nodes that have the volume. If they exclude all, the task waits.
         constraints = task.spec.placement.constraints
         holders = [node for node in holders if node_matches(constraints, node)] or holders
         choose = f'choose its node with "swarmlet volume claim {volume_argument(key)} NODE"'
@@ -232,6 +257,8 @@ class Bindings:
             )
         if len(holders) > 1:
             raise _Undecided(f"its volume {key.name} is on {_hostnames(holders)}: {choose}")
+
+        # That no node reports the volume proves nothing while some node's inventory is incomplete.
         unknown = [node for node in self._unknown if node_matches(constraints, node)]
         if unknown and not holders and not released_id:
             raise _Undecided(
@@ -250,12 +277,14 @@ class Bindings:
 
 
 def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node, task: pb.Task) -> bool:
-    """Claims the volumes for the node; False, with nothing written, if one is not there by now."""
-    claims = (tx.get(pb.VolumeClaim, key.claim_id) for key in keys)
-    if any(
-        c is not None and not c.spec.released and (c.spec.node_id != node.id or is_moving(c)) for c in claims
-    ):
-        return False
+    """Claims the volumes for the node. Returns False, with nothing written, if one is elsewhere by now."""
+    for key in keys:
+        claim = tx.get(pb.VolumeClaim, key.claim_id)
+        if claim is None or claim.spec.released:
+            continue
+        # A user may have claimed or moved the volume since the scheduler has planned the task.
+        if claim.spec.node_id != node.id or is_moving(claim):
+            return False
     for key in keys:
         write_claim(tx, key, node, has_data=key.name in node.description.volumes.names)
         record_uses(tx, key, task)
@@ -271,8 +300,11 @@ def _apart(view: Tables, one: tuple[VolumeKey, str], other: tuple[VolumeKey, str
     def is_down(node_id: str) -> bool:
         return (view.nodes.get(node_id) or pb.Node()).status.state == pb.NODE_STATE_DOWN
 
-    (stays, home_id), (key, node_id) = (other, one) if is_down(one[1]) else (one, other)
-    home, away = view.hostname(home_id), view.hostname(node_id)
+    # The advice is to bring the data of a node that is down to the other node.
+    stays, home_id = other if is_down(one[1]) else one
+    key, node_id = one if is_down(one[1]) else other
+    home = view.hostname(home_id)
+    away = view.hostname(node_id)
     text = (
         f"its {describe_claimed(stays.name)} is on {home}, but its {describe_claimed(key.name)} is on {away}"
     )
@@ -300,7 +332,8 @@ def _after_removal(view: Tables, key: VolumeKey, hostname: str) -> str:
 
 def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:
     """Why a task does not start on the node's copy, and what the user can do."""
-    hostname, mark = view.hostname(node.id), marks_of(view, key.name, node)[0]
+    hostname = view.hostname(node.id)
+    mark = marks_of(view, key.name, node)[0]
     return (
         f"its volume {key.name} on {hostname} was {describe_mark(mark)}: choose the current copy with "
         f'"swarmlet volume claim {volume_argument(key)} NODE", or accept the old data with '

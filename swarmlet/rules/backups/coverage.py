@@ -126,7 +126,8 @@ def _names(service: pb.Service, mounts: list[pb.Mount], replicas: int = 0) -> se
     """Returns the volumes' names for all replicas, with templates expanded."""
     if not any("{{" in mount.source for mount in mounts):
         return {mount.source for mount in mounts}
-    spec, names = service.spec, set()
+    spec = service.spec
+    names = set()
     for slot in range(min(replicas or spec.mode.replicated.replicas or 1, _REPLICAS_MAX)):
         task = pb.Task(
             slot=slot + 1, service_id=service.id, service_name=spec.name, service_labels=spec.labels

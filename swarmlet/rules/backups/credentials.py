@@ -112,7 +112,8 @@ def setup_line(repository: str, credentials: Credentials) -> bytes:
     variables = {**credentials.variables, "RESTIC_REPOSITORY": repository}
     files = {"key": credentials.private_key, "known_hosts": credentials.known_hosts}
     if credentials.ca_certificates:
-        files["ca.pem"], variables["RESTIC_CACERT"] = credentials.ca_certificates, f"{DIRECTORY}/ca.pem"
+        files["ca.pem"] = credentials.ca_certificates
+        variables["RESTIC_CACERT"] = f"{DIRECTORY}/ca.pem"
     script = [f"export {name}={shlex.quote(value)}" for name, value in variables.items()]
     script += [f"(umask 077; printf %s {shlex.quote(text)} >{DIRECTORY}/{n})" for n, text in files.items()]
     if repository.startswith("sftp:"):

@@ -86,7 +86,8 @@ class DumpContents(_Lines):
 
     def count_queries(self) -> bytes:
         """Returns SQL that prints the number of rows of each table."""
-        lines, selection = [], b""
+        lines = []
+        selection = b""
         for table in self.tables:
             if table.selection != selection:
                 lines.append(selection := table.selection)

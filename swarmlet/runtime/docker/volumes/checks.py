@@ -32,7 +32,8 @@ async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
     """
     for mount in mounts:
         driver = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
-        name, desired = mount.get("Source"), driver.get("Options")
+        name = mount.get("Source")
+        desired = driver.get("Options")
         if mount["Type"] != "volume" or not name or not desired:
             continue
         volume = await engine.find(APIClient.inspect_volume, name)
@@ -42,6 +43,7 @@ async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
         # Of a plugin's volume that was created on another node, this engine knows no options.
         if current == desired or (not current and volume["Driver"] != _LOCAL):
             continue
+        # A local volume with a device only says where the data is, so removing it deletes nothing.
         is_only_a_mount = volume["Driver"] == _LOCAL and "device" in current
         if not (is_only_a_mount and await _remove(engine, name)):
             raise TaskRejected(_conflict(name, current, desired, is_only_a_mount=is_only_a_mount))

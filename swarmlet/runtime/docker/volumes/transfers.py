@@ -1,7 +1,7 @@
 """Answers the leader's calls about one local volume: inspects, exports, imports, marks or removes it.
 
 An import fills a volume without a name and renames its directory at the end, so a volume with the name
-is never half a copy.
+never has only a part of the data.
 """
 
 from __future__ import annotations
@@ -166,6 +166,7 @@ class Transfers:
     async def _publish(self, call: pb.VolumeCall, directory: Path) -> None:
         async with self._publishing:
             if not await self._check_is_new(call):
+                # An earlier attempt of this move has left it. No task has used it, and it may be outdated.
                 await self._engine.call_long(APIClient.remove_volume, call.name)
             labels = dict(call.receive.labels)
             if call.move_id:
@@ -173,7 +174,7 @@ class Transfers:
             else:
                 labels[IMPORT_LABEL] = str(time.time_ns())
                 if await asyncio.to_thread((directory / RECORD).is_file):
-                    # The copy of a project's folder goes on getting the project's files.
+                    # The data is a project's folder, so the volume goes on getting the project's files.
                     labels[FOLDER_LABEL] = ""
             target = _directory(await self._engine.call(APIClient.create_volume, call.name, labels=labels))
             try:
@@ -215,10 +216,11 @@ class Transfers:
             APIClient.create_volume, call.name, labels=filled.get("Labels") or None
         )
         kept = None
-        if not volume_files.is_installed(filled, volume) and await asyncio.to_thread(
-            volume_files.has_entries, volume_files.data_path(volume)
-        ):
-            kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
+        if not volume_files.is_installed(filled, volume):
+            # Whatever the volume has now is kept under another name, so that the restore can be undone.
+            has_data = await asyncio.to_thread(volume_files.has_entries, volume_files.data_path(volume))
+            if has_data:
+                kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
         await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
 
     async def _discard(self, name: str) -> None:
@@ -234,7 +236,9 @@ class Transfers:
             return
         containers = await self._containers(name)
         for container in containers:
-            if container["State"] not in _ENDED or TASK_ID_LABEL not in container["Labels"]:
+            # A container that is no task's belongs to a user, even if it has ended.
+            is_ended_task = container["State"] in _ENDED and TASK_ID_LABEL in container["Labels"]
+            if not is_ended_task:
                 raise FailedPrecondition(f"it is in use by container {_name(container)}")
         # Ended tasks keep their containers for their logs, and these hold on to the volume.
         for container in containers:

@@ -54,7 +54,8 @@ class UnnamedVolumes:
         is_pinned = inherits_unnamed(task, task.spec.placement)
         inherited = {volume.name for volume in task.unnamed_volumes}
         mounts = list(_mounts(container, inherited))
-        inside, renewed = inside_project_files(task), set()
+        inside = inside_project_files(task)
+        renewed = set()
         for mount in mounts:
             record = _record(container, mount)
             is_inside = record.target in inside and record.name not in inherited
@@ -74,7 +75,8 @@ class UnnamedVolumes:
 
         async def watch(volume: Json) -> None:
             record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
-            clock, took = asyncio.get_running_loop().time, 0.0
+            clock = asyncio.get_running_loop().time
+            took = 0.0
             try:
                 while is_running() and not (record and record.has_data):
                     await asyncio.sleep(pause_after(took))
@@ -107,6 +109,8 @@ class UnnamedVolumes:
             await self._engine.call_unless_done(APIClient.remove_container, container_id, force=True)
             return
         is_kept = {mount["Name"]: await self._is_kept(container, mount) for mount in _mounts(container)}
+        # The engine removes either all of a container's unnamed volumes or none. If one has to stay, the
+        # others are removed one by one afterwards.
         keeps_any = any(is_kept.values())
         await self._engine.call_unless_done(
             APIClient.remove_container, container_id, force=True, v=not keeps_any
@@ -122,7 +126,12 @@ class UnnamedVolumes:
                     )
 
     async def _is_kept(self, container: Mapping[str, Any], mount: Json, *, is_claimed: bool = False) -> bool:
-        """Whether the volume stays when its container goes; if so, it is reported from now on."""
+        """Whether the volume stays when its container goes; if so, it is reported from now on.
+
+        It stays if a task has written to it. It also stays while it is empty if it belongs to a pinned slot,
+        whose next task will mount it. Where the daemon may not read the engine's files, it cannot tell, and
+        leaves the volume to the engine.
+        """
         volume = _volume(mount)
         directory = volume_files.data_path(volume)
         async with self._lock:
@@ -134,7 +143,8 @@ class UnnamedVolumes:
             if record.has_data:
                 return True
             record.has_data = await archives.has_newer_file(directory, recorded_ns)
-            if not record.has_data and (record.is_pinned or not is_claimed):
+            is_newly_claimed = is_claimed and not record.is_pinned
+            if not record.has_data and not is_newly_claimed:
                 return record.is_pinned
             record.is_pinned |= is_claimed
             record.size_bytes = await archives.used_bytes(directory)
@@ -157,7 +167,12 @@ class UnnamedVolumes:
 
 
 def surplus(records: Iterable[pb.UnnamedVolume]) -> Iterator[pb.UnnamedVolume]:
-    """The kept volumes that exceed the limits."""
+    """The kept volumes that exceed the limits, and are to be removed.
+
+    A service that restarts in a loop leaves a new volume each time, and would fill the disk. So each slot
+    keeps, for each path, only its newest volumes and its largest one. If the node still has too many, the
+    service with the most gives up its smallest. A volume of a pinned service is never removed.
+    """
     by_place: defaultdict[tuple[str, int, str], list[pb.UnnamedVolume]] = defaultdict(list)
     for record in sorted(records, key=lambda each: -each.since.ToNanoseconds()):
         by_place[record.service, record.slot, record.target].append(record)
@@ -219,7 +234,8 @@ def _mounts(container: Mapping[str, Any], inherited: Iterable[str] = ()) -> Iter
     remote = {posixpath.normpath(mount["Target"]) for mount in requested if not is_local(_driver(mount))}
     for mount in container.get("Mounts") or ():
         is_unnamed = ANONYMOUS.fullmatch(mount.get("Name", "")) and mount["Name"] not in named
-        if is_unnamed and mount["RW"] and mount["Driver"] == "local" and mount["Destination"] not in remote:
+        is_on_disk = mount.get("Driver") == "local" and mount["Destination"] not in remote
+        if is_unnamed and is_on_disk and mount["RW"]:
             yield mount
 
 

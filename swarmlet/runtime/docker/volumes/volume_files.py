@@ -105,7 +105,8 @@ def has_entries(directory: Path) -> bool:
 
 def is_installed(filled: Json, volume: Json) -> bool:
     """Whether `install` has already given the data of `filled` to `volume`."""
-    note, target = data_path(filled).with_name(_INSTALLING), data_path(volume)
+    note = data_path(filled).with_name(_INSTALLING)
+    target = data_path(volume)
     return note.exists() and target.exists() and note.read_text() == str(target.stat().st_ino)
 
 
@@ -114,8 +115,11 @@ def install(filled: Json, volume: Json, kept: Json | None, mark: pb.VolumeMark) 
 
     Can be repeated after an interruption at any point. Until then `volume` is marked, so no task uses it.
     """
-    source, target = data_path(filled), data_path(volume)
+    source = data_path(filled)
+    target = data_path(volume)
     if not is_installed(filled, volume):
+        # A directory keeps its inode when it is renamed. By that, a repetition knows that the new data is in
+        # place, and does not put it aside as if it were the former data.
         replace_file(source.with_name(_INSTALLING), [str(source.stat().st_ino).encode()])
         write_mark(volume, mark)
         if kept is not None:
