@@ -61,7 +61,7 @@ class Cluster(ABC):
         return next(node for node in self.managers if node.name == leaders[0]["Description"]["Hostname"])
 
     @abstractmethod
-    def site(self) -> faults.Site: ...
+    def switch(self) -> faults.Switch: ...
 
     @abstractmethod
     def manager_pids(self) -> list[int]:
@@ -104,8 +104,8 @@ class SwarmletCluster(Cluster):
         self._dead_networks: dict[str, int] = {}
         """Descriptors that keep the network namespaces of killed hosts."""
 
-    def site(self) -> faults.Site:
-        return faults.site_of(self.lab)
+    def switch(self) -> faults.Switch:
+        return faults.switch_of(self.lab)
 
     def manager_pids(self) -> list[int]:
         return [pid for node in self.managers for pid in self.lab.daemon_pids(node.name)]
@@ -118,7 +118,7 @@ class SwarmletCluster(Cluster):
         await run(*self.program, "--host", self.lab.layout.managers[0].host, *words)
 
     async def kill(self, node: Node) -> None:
-        first = self.site().hosts[node.name].first_pid
+        first = self.switch().hosts[node.name].first_pid
         self._dead_networks[node.name] = os.open(f"/proc/{first}/ns/net", os.O_RDONLY)
         os.kill(first, signal.SIGKILL)
 
@@ -154,17 +154,17 @@ class DockerCluster(Cluster):
             for host in swarm.hosts
         ]
 
-    def site(self) -> faults.Site:
+    def switch(self) -> faults.Switch:
         running = {
             host.name: faults.Host(host.name, host.address, hosts.first_process(host.process.pid))
             for host in self._swarm.hosts
             if host.process is not None and host.process.poll() is None
         }
-        return faults.Site(self._swarm.switch, running)
+        return faults.Switch(self._swarm.switch, running)
 
     def manager_pids(self) -> list[int]:
-        site = self.site()
-        pids = [pid for node in self.managers for pid in site.hosts[node.name].pids()]
+        switch = self.switch()
+        pids = [pid for node in self.managers for pid in switch.hosts[node.name].pids()]
         return [pid for pid in pids if _program_of(pid) == "dockerd"]
 
     def pin_flags(self, node: Node) -> list[str]:

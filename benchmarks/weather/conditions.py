@@ -107,9 +107,9 @@ def _gaps(name: str, subject: str, role: Role, managers: int = 3, workers: int =
 
 
 async def _gap(
-    fault: Callable[[faults.Site, str], AbstractContextManager[None]], seconds: float, trial: Trial
+    fault: Callable[[faults.Switch, str], AbstractContextManager[None]], seconds: float, trial: Trial
 ) -> None:
-    await _hold(fault(trial.cluster.site(), trial.affected.name), seconds)
+    await _hold(fault(trial.cluster.switch(), trial.affected.name), seconds)
 
 
 async def _slow_syncs(seconds: float, trial: Trial) -> None:
@@ -117,7 +117,7 @@ async def _slow_syncs(seconds: float, trial: Trial) -> None:
 
 
 async def _bad_links(round_trip_seconds: float, loss: float, trial: Trial) -> None:
-    links = faults.slow_links(trial.cluster.site(), round_trip_seconds=round_trip_seconds, loss=loss)
+    links = faults.slow_links(trial.cluster.switch(), round_trip_seconds=round_trip_seconds, loss=loss)
     await _hold(links, BAD_LINKS_SECONDS)
 
 
@@ -141,7 +141,7 @@ async def _lose_power(trial: Trial) -> None:
         return sum(each.service == workload.REPLICATED for each in running) == len(cluster.nodes)
 
     # Without power a host sends nothing, not even the ends of its connections.
-    with faults.cut(cluster.site(), trial.affected.name):
+    with faults.cut(cluster.switch(), trial.affected.name):
         await _kill_until(trial, is_replaced)
     await cluster.boot(trial.affected)
 
@@ -166,7 +166,7 @@ async def _use_reno(cluster: Cluster) -> None:
     """Restarts the daemons, since a connection keeps the congestion control that it began with."""
     assert isinstance(cluster, SwarmletCluster)
     for node in cluster.nodes:
-        faults.use_reno(cluster.site().hosts[node.name])
+        faults.use_reno(cluster.switch().hosts[node.name])
         await cluster.restart_daemon(node)
         await workload.await_rest(cluster, quiet_seconds=0)
 
@@ -181,7 +181,7 @@ async def _push(trial: Trial) -> None:
     engine = f"DOCKER_HOST=unix://{trial.client.engine_socket}"
     manager = cluster.lab.layout.node(trial.client.name).host
     with faults.slow_links(
-        cluster.site(), round_trip_seconds=ROUND_TRIP_SECONDS, bits_per_second=10e6, queue_seconds=1.0
+        cluster.switch(), round_trip_seconds=ROUND_TRIP_SECONDS, bits_per_second=10e6, queue_seconds=1.0
     ):
         began = monotonic()
         try:

@@ -11,7 +11,7 @@ from tests.browser.test_pages import AXE, in_all_looks
 from tests.e2e.conftest import running_lab
 from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
-from tests.network.test_backups import running_site
+from tests.network.backup_lab import running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(400)]
 

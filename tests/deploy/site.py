@@ -31,7 +31,9 @@ def why_not(*programs: str) -> str | None:
     return None
 
 
-class Site:
+class AnsibleSwarm:
+    """The machines of one inventory."""
+
     def __init__(
         self,
         machines: Machines,
@@ -120,11 +122,11 @@ def changes(output: str) -> dict[str, int]:
 
 
 @contextmanager
-def bare_site(managers: Sequence[str], workers: Sequence[str] = ()) -> Iterator[Site]:
+def bare_site(managers: Sequence[str], workers: Sequence[str] = ()) -> Iterator[AnsibleSwarm]:
     """Nothing of Swarmlet is on the machines yet. Skips the test where there can be none."""
     if reason := why_not("sshd"):
         pytest.skip(reason)
     with machines_in_memory() as machines:
         pack_requirements(machines.directory / "wheels")
         machines.boot(*managers, *workers)
-        yield Site(machines, managers, workers)
+        yield AnsibleSwarm(machines, managers, workers)

@@ -2,8 +2,6 @@
 
 import shlex
 import shutil
-from contextlib import suppress
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
@@ -12,6 +10,7 @@ from tests.deploy.machines import machines_in_memory
 from tests.deploy.site import until, why_not
 from tests.engine.engine import EngineMissing
 from tests.network import databases
+from tests.network.projects import Uploader
 from tests.unit.compose.up.projects import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(2400)]
@@ -74,22 +73,19 @@ configs: {{tables: {{file: shop/initdb/tables.sql}}}}
 """
 
 
-class Shop:
+class RemoteProject(Uploader):
+    """A project on the laptop, whose uploads also make a row and a session."""
+
     def __init__(self, client):
+        super().__init__(client.machines.address(SERVERS[0]))
         self.client, self.folder = client, client.directory / "shop"
-        self.database, self.uploads = "db", []
+        self.database = "db"
 
     def up(self, files=None, flags="", *, status=0, folder=None):
         write(self.folder, files or {})
         (self.folder / "site/cgi-bin/upload").chmod(0o755)
         project = f"--project-directory {folder or self.folder}"
         return self.client.swarmlet(f"compose {project} up --pull never --wait-timeout 5m {flags}", status)
-
-    def get(self, path, port=8081):
-        url = f"http://{self.client.machines.address(SERVERS[0])}:{port}{path}"
-        with suppress(OSError), build_opener(ProxyHandler({})).open(url, timeout=10) as response:
-            return response.read().decode().strip()
-        return None
 
     def sql(self, service, statement):
         login = "PGPASSWORD=secret psql -h $(hostname -i) -U boss shop -qAt"
@@ -98,14 +94,10 @@ class Shop:
 
     def check(self, theme):
         """Adds a row and its files, and finds all that were acknowledged."""
-        service, name = f"shop_{self.database}", f"upload{len(self.uploads)}"
-        assert self.sql(service, "SELECT name FROM uploads ORDER BY name") == self.uploads
+        assert self.sql(f"shop_{self.database}", "SELECT name FROM uploads ORDER BY name") == self.uploads
         until(lambda: self.get("/theme") == theme, "the site", timeout=120)
-        assert self.get(f"/cgi-bin/upload?{name}") == "stored"
-        self.uploads.append(name)
-        assert [self.get(f"/uploads/{each}") for each in self.uploads] == self.uploads
+        super().check(theme)
         assert self.client.swarmlet("service exec shop_web ls /sessions").split() == self.uploads
-        until(lambda: [self.get(f"/{each}", 8082) for each in self.uploads] == self.uploads, "all media")
 
 
 @pytest.fixture(scope="module")
@@ -128,7 +120,7 @@ def shop():
         first, *others = (f"root@{machines.address(name)}" for name in SERVERS)
         client.swarmlet(f"swarm init {SHARED_KERNEL} --context prod --dispatcher-heartbeat 10s {first}")
         client.swarmlet(f"node add {SHARED_KERNEL} {' '.join(others)}")
-        yield Shop(client)
+        yield RemoteProject(client)
 
 
 def test_uploads_survive_a_deployment(shop):

@@ -2,7 +2,7 @@
 
 Every command is killed in the middle at least once. From the import on, clients request the site through a
 route. The tests run in order. The database publishes its port in host mode, as Docker's routing mesh needs
-IPVS in this machine's kernel.
+IPVS in this machine's kernel. Only the move of a single host, without interruptions, runs at every change.
 """
 
 import base64
@@ -19,13 +19,14 @@ from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
 from tests.deploy.routed_site import SHOP, RoutedSite
 from tests.deploy.site import until, why_not
+from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing
 from tests.network import postgres, traefik
 from tests.pebble import machine_address, running_pebble
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-HOSTS, SINGLE = ("host1", "host2", "host3"), "single4"
+HOSTS = ("host1", "host2", "host3")
 IMAGE = "swarmlet.invalid/shop:1"
 SECRET = "c0rrect-h0rse-battery"
 STACK = f"""
@@ -63,12 +64,11 @@ MOVE = f"{SHARED_KERNEL} --leave-docker-swarm"
 
 @pytest.fixture(scope="module")
 def client():
-    if reason := why_not("sshd", "ssh", "dockerd", "docker", "pebble"):
+    if reason := why_not("sshd", "ssh", "dockerd", "docker"):
         pytest.skip(reason)
     with machines_in_memory() as machines, client_of(machines) as client:
         try:
             postgres.write_image(client.directory / "shop.tar")
-            router_image.write(traefik.program(), client.directory / "traefik.tar")
         except EngineMissing as reason:
             pytest.skip(str(reason))
         for name, text in FILES.items():
@@ -93,6 +93,12 @@ def writer(client):
 @pytest.fixture(scope="module")
 def site(client, writer):
     """A route to the imported web service, which the first host serves."""
+    if reason := why_not("pebble"):
+        pytest.skip(reason)
+    try:
+        router_image.write(traefik.program(), client.directory / "traefik.tar")
+    except EngineMissing as reason:
+        pytest.skip(str(reason))
     with running_pebble(machine_address(client.machines.address("host1"))) as pebble:
         pebble.point(SHOP, client.machines.address("host1"))
         for name in HOSTS:
@@ -161,6 +167,7 @@ def files_with_secret(client, name):
     return subprocess.run(["grep", "-rlF", "-D", "skip", *patterns, *disk], capture_output=True).stdout
 
 
+@pytest.mark.slow
 def test_a_dry_run_needs_no_swarm_and_lists_what_would_not_carry_over(client, writer):
     output = client.swarmlet(f"swarm import --dry-run ssh://{host(client, 'host3')}")
 
@@ -168,6 +175,7 @@ def test_a_dry_run_needs_no_swarm_and_lists_what_would_not_carry_over(client, wr
     assert "- service shop_files gets an empty volume at /unnamed" in output
 
 
+@pytest.mark.slow
 def test_the_first_host_leaves_dockers_swarm_working(client, writer):
     command = f"swarm init {MOVE} --dispatcher-heartbeat 10s {host(client, 'host1')}"
     interrupt(client, command, "draining", "demoting", "left Docker's swarm")
@@ -179,6 +187,7 @@ def test_the_first_host_leaves_dockers_swarm_working(client, writer):
     wait_for_rows(writer)
 
 
+@pytest.mark.slow
 def test_imported_services_with_data_wait_for_their_hosts(client, writer):
     command = f"swarm import ssh://{host(client, 'host3')}"
     with client.start(command) as interrupted:
@@ -195,6 +204,7 @@ def test_imported_services_with_data_wait_for_their_hosts(client, writer):
     assert hosts_with_data(client) == ["host2"]
 
 
+@pytest.mark.slow
 def test_the_database_moves_with_its_host(client, writer, site):
     command = f"node add {MOVE} {host(client, 'host2')}"
 
@@ -210,6 +220,7 @@ def test_the_database_moves_with_its_host(client, writer, site):
     assert hosts_with_data(client) == ["host2"]
 
 
+@pytest.mark.slow
 def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer, site):
     command = f"node add {MOVE} {host(client, 'host3')}"
     site.wait_until_served("host2")
@@ -236,6 +247,7 @@ def test_the_last_host_ends_dockers_swarm_with_every_row_kept(client, writer, si
         assert SECRET not in client.sh(name, "journalctl -a")
 
 
+@pytest.mark.slow
 def test_deploying_the_same_file_changes_nothing(client, writer, site):
     client.swarmlet(f"service update --route-rm {SHOP} shop_web")
     inspect = "service inspect shop_db shop_web"
@@ -248,21 +260,33 @@ def test_deploying_the_same_file_changes_nothing(client, writer, site):
     assert client.swarmlet("service ps -q shop_files") == tasks and "keeps its settings" not in output
 
 
-def test_a_docker_swarm_of_one_host_moves_in_one_command(client):
+def move_one_host(client, name, *interruptions):
     with suppress(KeyError):
         client.machines.power_off(HOSTS)
-    start_docker_swarm(client, [SINGLE])
-    client.sh(SINGLE, f"docker node update --label-add disk=ssd --label-add role=files {SINGLE}")
-    deploy(client, SINGLE)
-    command = f"swarm init {MOVE} --allow-data-loss {host(client, SINGLE)}"
+    start_docker_swarm(client, [name])
+    client.sh(name, f"docker node update --label-add disk=ssd --label-add role=files {name}")
+    deploy(client, name)
+    command = f"swarm init {MOVE} --allow-data-loss {host(client, name)}"
 
-    with postgres.Writer([client.machines.address(SINGLE)]) as writer:
+    with postgres.Writer([client.machines.address(name)]) as writer:
         wait_for_rows(writer)
-        interrupt(client, command, "stopping shop_db", "left Docker's swarm", "Created secret")
+        interrupt(client, command, *interruptions)
         output = client.swarmlet(command)
         wait_for_rows(writer)
 
     assert "all services run in Swarmlet" in output
-    assert writer.acknowledged <= set(map(int, writer.query("select n from rows").split()))
-    assert get(client, SINGLE, "key") == SECRET
-    assert not files_with_secret(client, SINGLE) and "docker-swarm" not in client.sh(SINGLE, "ls /run")
+    stored = Commands.until(lambda: writer.query("select n from rows"), "the rows", timeout=180)
+    assert writer.acknowledged <= set(map(int, stored.split()))
+    until(lambda: get(client, name, "key") == SECRET, "the secret is served", timeout=180)
+    assert not files_with_secret(client, name) and "docker-swarm" not in client.sh(name, "ls /run")
+    client.machines.destroy(name)
+
+
+@pytest.mark.timeout(900)
+def test_a_docker_swarm_of_one_host_moves_in_one_command(client):
+    move_one_host(client, "single4")
+
+
+@pytest.mark.slow
+def test_the_interrupted_move_of_one_host_is_continued(client):
+    move_one_host(client, "single5", "stopping shop_db", "left Docker's swarm", "Created secret")

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 import pytest
 
 from swarmlet import __version__
-from tests.deploy.site import Site, bare_site, changes, until
+from tests.deploy.site import AnsibleSwarm, bare_site, changes, until
 from tests.deploy.wheels import build_wheel
 from tests.released import sources
 
@@ -56,32 +56,32 @@ def asking(addresses: list[str]) -> Iterator[Callable[[], int]]:
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
+def site() -> Iterator[AnsibleSwarm]:
     with bare_site(MANAGERS, WORKERS) as made:
         # A release that is there before that of the checkout.
         build_wheel(made.machines.directory)
         yield made
 
 
-def traces(site: Site, name: str) -> set[str]:
+def traces(site: AnsibleSwarm, name: str) -> set[str]:
     """Files on a host that are called after Swarmlet."""
     places = ("/etc", "/opt", "/usr/local", "/var/lib")
     return set(site.machines.run(name, "find", *places, "-name", "*swarmlet*").splitlines())
 
 
 @pytest.fixture(scope="module")
-def at_first(site: Site) -> dict[str, set[str]]:
+def at_first(site: AnsibleSwarm) -> dict[str, set[str]]:
     """The traces on the bare hosts: they have what is on this machine's disk, which may be a checkout."""
     return {name: traces(site, name) for name in NODES}
 
 
-def test_a_dry_run_on_bare_hosts_changes_nothing(site: Site, at_first: dict[str, set[str]]) -> None:
+def test_a_dry_run_on_bare_hosts_changes_nothing(site: AnsibleSwarm, at_first: dict[str, set[str]]) -> None:
     site.play("site", "--check")
 
     assert {name: traces(site, name) for name in NODES} == at_first
 
 
-def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: Site) -> None:
+def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: AnsibleSwarm) -> None:
     output = site.play("site", "--extra-vars", f"swarmlet_version={__version__}")
 
     assert site.nodes("node2") == WHOLE
@@ -89,11 +89,11 @@ def test_bare_hosts_become_a_swarm_and_no_token_is_shown(site: Site) -> None:
     assert site.swarmlet("node1", "node", "inspect", "-f", "{{.Spec.Labels.rack}}", "node3").strip() == "3"
 
 
-def test_a_second_run_changes_nothing(site: Site) -> None:
+def test_a_second_run_changes_nothing(site: AnsibleSwarm) -> None:
     assert changes(site.play("site")) == dict.fromkeys(NODES, 0)
 
 
-def test_dry_runs_of_an_upgrade_and_of_a_removal_change_nothing(site: Site) -> None:
+def test_dry_runs_of_an_upgrade_and_of_a_removal_change_nothing(site: AnsibleSwarm) -> None:
     site.play("upgrade", "--check")
     site.play("remove", "--check", "--extra-vars", "confirm=yes")
 
@@ -104,7 +104,7 @@ def test_dry_runs_of_an_upgrade_and_of_a_removal_change_nothing(site: Site) -> N
         )
 
 
-def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: Site) -> None:
+def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: AnsibleSwarm) -> None:
     site.serve(replicas=len(NODES))
     before = site.containers("node2")
 
@@ -115,7 +115,7 @@ def test_tasks_outlive_a_daemon_that_systemd_starts_again(site: Site) -> None:
     assert len(before) == 1 and site.containers("node2") == before
 
 
-def test_an_upgrade_of_all_nodes_loses_no_request_and_leaves_a_lone_task_running(site: Site) -> None:
+def test_an_upgrade_of_all_nodes_loses_no_request_and_leaves_a_lone_task_running(site: AnsibleSwarm) -> None:
     lone = ("--name", "db", "--constraint", "node.hostname==node2", "--no-resolve-image")
     site.swarmlet("node1", "service", "create", *lone, "web:1", "busybox", "sleep", "3600")
     tasks = ("node1", "service", "ps", "--format", "{{.ID}} {{.DesiredState}}", "db")
@@ -135,7 +135,9 @@ def test_an_upgrade_of_all_nodes_loses_no_request_and_leaves_a_lone_task_running
     assert site.nodes("node1") == WHOLE
 
 
-def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majority(site: Site) -> None:
+def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majority(
+    site: AnsibleSwarm,
+) -> None:
     older = site.machines.directory / "older"
     older.mkdir()
     sources.extract("927326a", older / "source")
@@ -156,7 +158,7 @@ def test_an_upgrade_refuses_a_downgrade_and_a_restart_that_would_cost_the_majori
     until(lambda: site.nodes("node3") == WHOLE, "node1 is back")
 
 
-def test_a_machine_that_lost_power_comes_back_by_itself(site: Site) -> None:
+def test_a_machine_that_lost_power_comes_back_by_itself(site: AnsibleSwarm) -> None:
     site.machines.power_off(["node3"])
     site.machines.boot("node3")
 
@@ -165,7 +167,7 @@ def test_a_machine_that_lost_power_comes_back_by_itself(site: Site) -> None:
     assert site.nodes("node3") == WHOLE
 
 
-def test_a_worker_is_removed_while_a_manager_is_off(site: Site) -> None:
+def test_a_worker_is_removed_while_a_manager_is_off(site: AnsibleSwarm) -> None:
     site.machines.power_off(["node1"])
     until(lambda: "node1 Down Active manager" in site.nodes("node3"), "node1 is down")
 
@@ -175,7 +177,9 @@ def test_a_worker_is_removed_while_a_manager_is_off(site: Site) -> None:
     until(lambda: site.nodes("node3") == WHOLE - {"node4 Ready Active worker"}, "the managers are left")
 
 
-def test_a_removed_node_is_forgotten_and_leaves_no_file(site: Site, at_first: dict[str, set[str]]) -> None:
+def test_a_removed_node_is_forgotten_and_leaves_no_file(
+    site: AnsibleSwarm, at_first: dict[str, set[str]]
+) -> None:
     site.play("remove", "--limit", "node3", "--extra-vars", "confirm=yes")
 
     assert site.nodes("node1") == {"node1 Ready Active manager", "node2 Ready Active manager"}

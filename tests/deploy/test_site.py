@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.site import Site, bare_site, changes, why_not
+from tests.deploy.site import AnsibleSwarm, bare_site, changes, why_not
 
 HERE = Path(__file__).parent
 FIREWALLS = {
@@ -21,7 +21,7 @@ FIREWALLS = {
 CONNECT_TIMEOUT_SECONDS = 1.0
 
 
-def is_open_to_strangers(site: Site, name: str) -> bool:
+def is_open_to_strangers(site: AnsibleSwarm, name: str) -> bool:
     """Whether this machine, which is no node, reaches what nodes have for each other."""
     with (
         suppress(OSError),
@@ -31,7 +31,7 @@ def is_open_to_strangers(site: Site, name: str) -> bool:
     return False
 
 
-def connections(site: Site, name: str) -> float:
+def connections(site: AnsibleSwarm, name: str) -> float:
     """How many the node has counted to the published port."""
     counter = 'swarmlet_published_port_connections_total{port="8080/tcp",service="web"} '
     return float(site.read(name, "9323/metrics").partition(counter)[2].partition("\n")[0])

@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -76,6 +77,15 @@ class Commands:
     def lab(self, *words: str, fails: bool = False) -> str:
         return self.swarmlet("lab", *words, fails=fails)
 
+    def shell(self, node: str, script: str) -> str:
+        """What a script prints on a host of the lab."""
+        return self.lab("exec", node, "--", "sh", "-c", script).strip()
+
+    def binary(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        """For commands whose input or output is not text. They may fail."""
+        command = [sys.executable, "-m", "swarmlet", "-H", self.host, *words]
+        return subprocess.run(command, input=stdin, capture_output=True, timeout=120, check=False)
+
     def kill_daemon(self, node: str, number: int = signal.SIGKILL) -> None:
         """Signals the daemon alone, and returns when its last thread has ended: the node's tasks go on."""
         for pid in cluster.Lab.load(self.directory).daemon_pids(node):
@@ -142,7 +152,8 @@ class Commands:
             *(words or SLEEPER),
         )
 
-    def until(self, response: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
+    @staticmethod
+    def until(response: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
         """The first answer that is true: what only other processes know announces itself by no event here.
 
         Use it instead of asking again, which may have another answer a moment later.

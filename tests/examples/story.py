@@ -23,7 +23,7 @@ from tests import cli_runner, documentation
 from tests.engine.engine import EngineMissing
 from tests.examples.images import EXAMPLES
 from tests.network import traefik
-from tests.network.test_backups import running_site
+from tests.network.backup_lab import running_site
 
 NODES = ("manager1", "manager2", "manager3")
 BUILDER = NODES[0]

@@ -14,7 +14,7 @@ from time import monotonic
 
 from tests.longrun import gauges, verdict
 from tests.longrun.acts import Acts
-from tests.network.test_backups import running_site
+from tests.network.backup_lab import running_site
 
 
 def main() -> int:

@@ -20,7 +20,7 @@ from swarmlet.store.history import OWN_RECORDS_MAX
 from swarmlet.store.store import OPERATIONS_REMEMBERED
 from tests.engine.engine import root_file_system
 from tests.network import traefik
-from tests.network.test_backups import Site
+from tests.network.backup_lab import BackupLab
 from tests.unit.compose.up.projects import write
 
 MANAGER, WORKER = AGEING = ("manager1", "worker1")
@@ -76,7 +76,7 @@ volumes: {data: {}}
 
 
 class Acts:
-    def __init__(self, site: Site, directory: Path) -> None:
+    def __init__(self, site: BackupLab, directory: Path) -> None:
         self._site, self._commands, self._folder = site, site.lab, directory / "shop"
         self._lab = Lab.load(site.lab.directory)
         self._number = 0

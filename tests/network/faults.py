@@ -1,6 +1,6 @@
 """Faults that last for a `with` block: cuts, pauses, slow or lossy links, and slow disks.
 
-They work on the hosts of a lab (`site_of(lab)`) and on those of Docker's swarm in `benchmarks.peers`.
+They work on the hosts of a lab (`switch_of(lab)`) and on those of Docker's swarm in `benchmarks.peers`.
 Only the traffic between hosts suffers: this machine still reaches every host, so a test can watch.
 `slow_syncs` also works in a lab without hosts. Needs root, nftables and strace. Blocking, but brief.
 """
@@ -39,25 +39,25 @@ class Host:
 
 
 @dataclass(frozen=True)
-class Site:
+class Switch:
     """A switch and the hosts that run at it. It is out of date once a host has booted again."""
 
-    switch_pid: int
+    pid: int
     hosts: Mapping[str, Host]
 
 
-def site_of(lab: Lab) -> Site:
+def switch_of(lab: Lab) -> Switch:
     (switch,) = processes.marked(layout.node_marker(lab.layout.directory / layout.SWITCH))
     running = {
         node.name: Host(node.name, node.address, pid)
         for node in lab.layout.nodes
         for pid in hosts.first_processes(processes.marked(node.marker))
     }
-    return Site(switch, running)
+    return Switch(switch, running)
 
 
 @contextmanager
-def cut(site: Site, name: str) -> Iterator[None]:
+def cut(switch: Switch, name: str) -> Iterator[None]:
     """The switch drops all frames between a host and the others.
 
     Unlike with `lab cut` the link stays up, so the host's kernel learns nothing of it.
@@ -68,17 +68,17 @@ def cut(site: Site, name: str) -> Iterator[None]:
         oifname "machine" accept
         iifname "{name}" drop
         oifname "{name}" drop
-        ip saddr {site.hosts[name].address} drop
+        ip saddr {switch.hosts[name].address} drop
     }}"""  # The last rule is for frames that have passed through `slow_links`.
-    with _table(site, f"bridge cut_{name}", chain):
+    with _table(switch, f"bridge cut_{name}", chain):
         yield
 
 
 @contextmanager
-def paused(site: Site, name: str) -> Iterator[None]:
+def paused(switch: Switch, name: str) -> Iterator[None]:
     """A host stands still like a paused virtual machine: no process runs, and the others get no answer."""
-    host = site.hosts[name]
-    with cut(site, name):
+    host = switch.hosts[name]
+    with cut(switch, name):
         try:
             processes.stop_all(host.pids)
             yield
@@ -88,7 +88,7 @@ def paused(site: Site, name: str) -> Iterator[None]:
 
 @contextmanager
 def slow_links(
-    site: Site,
+    switch: Switch,
     *,
     round_trip_seconds: float = 0.0,
     loss: float = 0.0,
@@ -99,7 +99,7 @@ def slow_links(
 
     With `bits_per_second` each host sends no faster than that, through a queue of `queue_seconds`.
     """
-    inside = hosts.in_network_of(site.switch_pid)
+    inside = hosts.in_network_of(switch.pid)
     settings = map(str, (round_trip_seconds / 2, loss, bits_per_second, queue_seconds))
     command = [*inside, sys.executable, "-I", slow_link.__file__, _TAP, *settings]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as relay:
@@ -110,15 +110,15 @@ def slow_links(
         port = "type bridge_slave learning off flood off mcast_flood off bcast_flood off"
         _run([*inside, "ip", "-batch", "-"], f"link set {_TAP} master br0\nlink set {_TAP} {port}\n")
         _run([*inside, "ip", "link", "set", _TAP, "txqueuelen", "10000", "up"])
-        addresses = ", ".join(host.address for host in site.hosts.values())
+        addresses = ", ".join(host.address for host in switch.hosts.values())
         chains = "\n".join(
             f"""chain from_{name} {{
                 type filter hook ingress device "{name}" priority 0
                 ip daddr {{ {addresses} }} fwd to "{_TAP}"
             }}"""
-            for name in site.hosts
+            for name in switch.hosts
         )
-        with _table(site, "netdev slow_links", chains):
+        with _table(switch, "netdev slow_links", chains):
             yield
 
 
@@ -166,9 +166,9 @@ def _await_tracer(pid: int, tracer: subprocess.Popen[bytes]) -> bool:
 
 
 @contextmanager
-def _table(site: Site, table: str, chains: str) -> Iterator[None]:
+def _table(switch: Switch, table: str, chains: str) -> Iterator[None]:
     """A table of nftables at the switch; `table` is its family and name."""
-    nft = [*hosts.in_network_of(site.switch_pid), "nft", "-f", "-"]
+    nft = [*hosts.in_network_of(switch.pid), "nft", "-f", "-"]
     _run(nft, f"table {table} {{\n{chains}\n}}\n")
     try:
         yield

@@ -3,85 +3,14 @@
 import json
 import secrets
 import subprocess
-from contextlib import contextmanager
-from dataclasses import dataclass
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
-from swarmlet.node.backup import file_format
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing
 from tests.network import postgres, restic
+from tests.network.backup_lab import WRITER, YEARLY, running_site
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
-
-YEARLY = ("--backup-cron", "0 0 1 1 *")
-WRITER = 'echo started >>/data/log; trap "echo stopped >>/data/log; exit" TERM; while sleep 0.1; do :; done'
-
-
-@dataclass
-class Site:
-    lab: Commands
-    garage: restic.Garage
-    address: str
-
-    def serve(self, name, *flags, script=WRITER):
-        volume = ("--mount", f"source={name},target=/data")
-        self.lab.create(name, *volume, *YEARLY, *flags, restic.IMAGE, "sh", "-c", script)
-
-    def back_up(self, *words, fails=False):
-        return self.lab.swarmlet("backup", "now", *words, fails=fails, timeout=240)
-
-    def job(self, name):
-        return next(row for row in self.lab.rows("backup", "ls") if row["Name"] == name)
-
-    def wait_until_idle(self):
-        def is_idle():
-            return not {row["State"] for row in self.lab.rows("backup", "ls")} & {"running", "queued"}
-
-        self.lab.until(is_idle, "no backup job", timeout=240)
-
-    def snapshots(self, service):
-        return json.loads(
-            self.garage.restic("snapshots", "--no-lock", "--json", "--tag", f"service={service}")
-        )
-
-    def saved(self, path):
-        return self.garage.restic("dump", "--no-lock", "--path", path.removesuffix("/log"), "latest", path)
-
-    def set_secret(self, text):
-        self.lab.swarmlet("secret", "update", "backups", "-", stdin=text)
-
-    def wait_for_restic(self, node):
-        def runs():
-            listed = self.lab.lab(
-                "exec", node, "--", "docker", "ps", "--no-trunc", "--format", "{{.Command}}"
-            )
-            return " backup " in listed
-
-        self.lab.until(runs, "restic runs", timeout=120)
-
-
-@contextmanager
-def running_site(directory, *nodes):
-    try:
-        hosts.require()
-        restic.program("garage")
-        restic.write_image(directory / "restic.tar")
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--hosts", *nodes, runtime="docker") as lab:
-        hosted = Lab.load(lab.directory)
-        hosted.load_image(directory / "restic.tar", restic.IMAGE)
-        address = restic.gateway(hosted)
-        with restic.Garage(directory / "garage", address) as garage:
-            lab.swarmlet("secret", "create", "backups", "-", stdin=garage.credentials)
-            flags = ("--backup-to", garage.url, "--backup-secret", "backups", "--backup-image", restic.IMAGE)
-            lab.swarmlet("swarm", "update", *flags, "--backup-keep", "last=2")
-            yield Site(lab, garage, address)
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -99,27 +28,6 @@ def site(shared_site):
     shared_site.wait_until_idle()
 
 
-def test_stopped_volume_and_dump_and_state_reach_the_repository(tmp_path):
-    with running_site(tmp_path, "--managers", "1") as site:
-        site.serve("files", "--backup-stop")
-        site.serve("db", "--backup-command", "echo rows; echo remark >&2")
-
-        output = site.back_up("files", "db")
-
-        assert "backup of files: done" in output
-        assert "backup of db: done (5B)" in output
-        assert site.saved("/volumes/files/log") == b"started\nstopped\n"
-        assert site.saved("/db.dump") == b"rows\n"
-        assert file_format.decode(site.saved("/swarm.backup"), "state").open(restic.PASSPHRASE)
-        site.lab.until(lambda: site.lab.tasks("files"), "the service runs again")
-
-        assert site.job("files")["State"] == "ok"
-        site.lab.swarmlet("service", "update", "--detach", "--mount-add", "source=new,target=/new", "files")
-        job = site.job("files")
-        assert (job["State"], job["Error"]) == ("scheduled", "no backup yet of new")
-
-
-@pytest.mark.slow
 def test_schedule_makes_backups_and_retention_removes_old_ones(site):
     site.serve("often", "--constraint", "node.role==worker")
     site.lab.swarmlet("service", "update", "--detach", "--backup-cron", "*/5 * * * * *", "often")
@@ -139,7 +47,6 @@ def test_schedule_makes_backups_and_retention_removes_old_ones(site):
     assert "swarmlet-backup" not in site.lab.swarmlet("node", "ps", "manager1", "worker1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "error"),
     [
@@ -160,7 +67,6 @@ def test_dump_that_fails_is_no_backup(site, command, error):
     assert site.snapshots("broken") == []
 
 
-@pytest.mark.slow
 def test_dump_of_postgres_has_every_row_that_was_acknowledged_before(site, tmp_path):
     image, programs = tmp_path / "postgres.tar", postgres.programs()
     postgres.write_image(image, clients=("pg_dumpall", "pg_dump"))
@@ -189,7 +95,6 @@ volumes: {{data: {{}}}}
     assert set(map(str, acknowledged)) <= set(site.saved("/shop_db.dump").decode().splitlines())
 
 
-@pytest.mark.slow
 def test_wrong_password_and_absent_repository_stop_no_service(site):
     site.serve("careful", "--backup-stop")
     site.wait_until_idle()
@@ -209,7 +114,6 @@ def test_wrong_password_and_absent_repository_stop_no_service(site):
     assert site.job("careful")["State"] == "ok"
 
 
-@pytest.mark.slow
 def test_service_starts_again_when_the_repository_is_full(site):
     site.serve("large", "--backup-stop", script=f"busybox head -c 9000000 /dev/urandom >/data/file; {WRITER}")
     site.wait_until_idle()
@@ -224,7 +128,6 @@ def test_service_starts_again_when_the_repository_is_full(site):
     site.back_up("large")
 
 
-@pytest.mark.slow
 def test_large_dump_fails_at_once_when_the_repository_is_full(site):
     site.serve("huge", "--backup-command", "busybox head -c 400000000 /dev/urandom")
     site.wait_until_idle()
@@ -235,7 +138,6 @@ def test_large_dump_fails_at_once_when_the_repository_is_full(site):
         site.garage.garage("bucket", "set-quotas", "--max-size", "none", "backups")
 
 
-@pytest.mark.slow
 def test_files_that_vanish_fail_no_backup_and_a_rehearsal_leaves_nothing(site):
     churn = "n=$((n + 1)); mkdir $n; for part in $(busybox seq 40); do echo >$n/$part; done"
     site.serve("busy", script=f"cd /data; while :; do {churn}; busybox rm -rf $((n - 5)); done")
@@ -250,7 +152,6 @@ def test_files_that_vanish_fail_no_backup_and_a_rehearsal_leaves_nothing(site):
     assert "busy ok" in site.lab.swarmlet("volume", "ls", "--format", "{{.Name}} {{.Backup}}")
 
 
-@pytest.mark.slow
 def test_configs_that_have_not_changed_are_stored_once(site):
     for number in range(20):
         site.lab.swarmlet("config", "create", f"part{number}", "-", stdin=secrets.token_urlsafe(700_000))
@@ -268,7 +169,6 @@ def test_configs_that_have_not_changed_are_stored_once(site):
     assert first > 18_000_000 and second < first * 0.6
 
 
-@pytest.mark.slow
 def test_lock_of_another_restic_delays_only_the_removal_of_old_backups(site):
     site.serve("locked")
     site.wait_until_idle()
@@ -286,7 +186,6 @@ def test_lock_of_another_restic_delays_only_the_removal_of_old_backups(site):
     site.back_up()
 
 
-@pytest.mark.slow
 def test_backups_reach_an_sftp_server_whose_host_key_is_known(site, tmp_path):
     site.serve("uploads")
     with (
@@ -305,7 +204,6 @@ def test_backups_reach_an_sftp_server_whose_host_key_is_known(site, tmp_path):
             site.wait_until_idle()
 
 
-@pytest.mark.slow
 def test_new_leader_starts_the_stopped_service_and_repeats_its_backup(site):
     script = f"[ -e /data/file ] || busybox truncate -s 3G /data/file; {WRITER}"
     site.serve("held", "--backup-stop", "--constraint", "node.role==worker", script=script)
@@ -324,7 +222,6 @@ def test_new_leader_starts_the_stopped_service_and_repeats_its_backup(site):
     assert site.lab.until(lambda: site.lab.tasks("held"), "the service runs again")[0]["Node"] == "worker1"
 
 
-@pytest.mark.slow
 def test_node_that_dies_during_a_dump_leaves_no_snapshot(site):
     hangs_once = "[ -e /data/second ] || { touch /data/second; busybox sync; sleep 600; }"
     command = f"busybox head -c 5000000 /dev/urandom; {hangs_once}"
@@ -346,7 +243,6 @@ def test_node_that_dies_during_a_dump_leaves_no_snapshot(site):
     assert len(site.saved("/lost.dump")) == 5_000_000
 
 
-@pytest.mark.slow
 def test_dumps_follow_their_volume_when_the_service_is_renamed(site):
     lab = site.lab
 

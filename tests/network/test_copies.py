@@ -18,7 +18,8 @@ import yaml
 from tests.documentation import ROOT, blocks
 from tests.engine.engine import EngineMissing
 from tests.network import databases, postgres
-from tests.network.test_backups import YEARLY, Site, running_site
+from tests.network.backup_lab import YEARLY, BackupLab, running_site
+from tests.network.postgres_stack import PostgresStack
 
 pytestmark = [pytest.mark.slow, pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(1500)]
 
@@ -34,11 +35,12 @@ CREATE ROLE app LOGIN PASSWORD 'production'; ALTER SYSTEM SET max_connections = 
 """
 
 
-@dataclass
-class Shop:
-    site: Site
+@dataclass(kw_only=True)
+class DocumentedProject(PostgresStack):
+    """The page's project, in a folder where its commands run."""
+
+    site: BackupLab
     directory: Path
-    writer: postgres.Writer
 
     def shell(self, commands, fails=False):
         """Runs commands in the project's folder, and returns all that they said."""
@@ -46,7 +48,7 @@ class Shop:
         done = subprocess.run(
             ["bash", "-ec", commands.replace("postgres:17", IMAGE)],
             cwd=self.directory,
-            env={**os.environ, "PATH": path, "SWARMLET_HOST": self.site.lab.host},
+            env={**os.environ, "PATH": path, "SWARMLET_HOST": self.lab.host},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -58,10 +60,7 @@ class Shop:
 
     def sql(self, service, statements):
         psql = ("psql", "-U", "postgres", "-qAt", "-v", "ON_ERROR_STOP=1", "shop")
-        return self.site.lab.swarmlet("service", "exec", "-i", service, *psql, stdin=statements).strip()
-
-    def inside(self, service, script, fails=False):
-        return self.site.lab.swarmlet("service", "exec", service, "sh", "-c", script, fails=fails).strip()
+        return self.lab.swarmlet("service", "exec", "-i", service, *psql, stdin=statements).strip()
 
     def log_in(self, service, user, password, fails=False):
         psql = f"psql -h $(hostname -i | cut -d' ' -f1) -U {user} -c '' shop"
@@ -69,14 +68,6 @@ class Shop:
 
     def rows(self, service):
         return set(map(int, self.sql(service, "SELECT n FROM rows").split()))
-
-    def assert_nothing_is_lost(self):
-        """Also checks that the client can still write."""
-        before = len(self.writer.acknowledged)
-        self.site.lab.until(lambda: len(self.writer.acknowledged) > before, "another row", timeout=120)
-        acknowledged = set(self.writer.acknowledged)
-        sys.stdout.write(f"{len(acknowledged)} rows were acknowledged\n")
-        assert acknowledged <= self.rows("shop_db")
 
     def back_up(self, *services):
         self.shell(f"swarmlet backup now {' '.join(services)}")
@@ -88,12 +79,12 @@ class Shop:
         except EngineMissing as reason:
             pytest.skip(str(reason))
         for node in NODES:
-            self.site.lab.lab(
+            self.lab.lab(
                 "exec", node, "--", *databases.image(name).import_command(file, f"swarmlet.invalid/{name}:1")
             )
             if name == "postgres":
                 # The same programs serve as the web's, without the volume that the database declares.
-                self.site.lab.lab("exec", node, "--", "docker", "import", str(file), "swarmlet.invalid/web:1")
+                self.lab.lab("exec", node, "--", "docker", "import", str(file), "swarmlet.invalid/web:1")
         file.unlink()
 
     def edit(self, old, new):
@@ -121,9 +112,8 @@ def shop(tmp_path_factory):
         patch.setenv("PGDATABASE", "shop")
         site.lab.use_live_manager()
         site.lab.swarmlet("swarm", "update", "--backup-keep", "last=20")
-        shop = Shop(
-            site, directory, postgres.Writer([node["address"] for node in site.lab.status().values()])
-        )
+        writer = postgres.Writer([node["address"] for node in site.lab.status().values()])
+        shop = DocumentedProject(site.lab, writer, site=site, directory=directory)
         shop.import_image("postgres")
         shop.shell("swarmlet compose up")
         site.lab.until(lambda: shop.writer.query("SELECT 1"), "the database", timeout=240)
@@ -137,14 +127,14 @@ def shop(tmp_path_factory):
 
 def test_one_table(shop):
     shop.sql("shop_db", "DROP TABLE coupons")
-    task = shop.site.lab.tasks("shop_db")[0]["ID"]
+    task = shop.lab.tasks("shop_db")[0]["ID"]
 
     assert "WARNING" not in shop.shell(TABLE)
 
     assert shop.sql("shop_db", "SELECT COUNT(*) FROM coupons") == "300"
-    assert shop.site.lab.tasks("shop_db")[0]["ID"] == task
-    shop.assert_nothing_is_lost()
-    shop.site.lab.until(lambda: "scratch" not in shop.shell("swarmlet volume ls"), "no scratch volume")
+    assert shop.lab.tasks("shop_db")[0]["ID"] == task
+    shop.assert_no_row_is_lost()
+    shop.lab.until(lambda: "scratch" not in shop.shell("swarmlet volume ls"), "no scratch volume")
 
 
 def test_one_file(shop):
@@ -186,7 +176,7 @@ def test_a_staging_copy_has_the_rows_and_its_own_passwords_also_after_a_refresh(
     for user in ("postgres", "app"):
         shop.log_in("staging_db", user, "staging")
         shop.log_in("staging_db", user, "production", fails=True)
-    shop.assert_nothing_is_lost()
+    shop.assert_no_row_is_lost()
 
 
 def test_the_original_is_never_the_target_of_a_copy(shop):
@@ -274,7 +264,7 @@ def test_the_dump_of_an_earlier_release_and_a_removed_service_is_copied(shop, op
 
 
 def test_backups_are_still_listed_after_down_and_up_and_a_rename(shop):
-    lab, staging = shop.site.lab, "swarmlet compose -p staging --env-file staging.env"
+    lab, staging = shop.lab, "swarmlet compose -p staging --env-file staging.env"
     shop.back_up("staging_web")
     snapshots = {name: lab.rows("backup", "ls", f"staging_{name}") for name in ("db", "web")}
     (shop.directory / "renamed.yaml").write_text(
@@ -293,7 +283,7 @@ def test_backups_are_still_listed_after_down_and_up_and_a_rename(shop):
 
 
 def test_a_dump_is_not_loaded_on_a_disk_that_has_room_only_for_its_text(shop):
-    lab = shop.site.lab
+    lab = shop.lab
     small = next(node for node in NODES if node != lab.tasks("shop_db")[0]["Node"])
     volumes = lab.lab("exec", small, "--", "docker", "info", "-f", "{{.DockerRootDir}}").strip() + "/volumes"
     lab.lab("exec", small, "--", "mount", "-t", "tmpfs", "-o", "size=61m", "tmpfs", volumes)
@@ -314,7 +304,7 @@ def test_a_new_major_version_loses_no_row(shop):
     assert shop.sql("shop_db", "SHOW server_version").startswith("18.")
     assert shop.sql("shop_db", "SHOW max_connections") == "77"
     shop.log_in("shop_db", "app", "production")
-    shop.assert_nothing_is_lost()
+    shop.assert_no_row_is_lost()
 
     way_back = output.partition("To return to it: ")[2].splitlines()[0]
     shop.edit(NEW_IMAGE, IMAGE)
@@ -349,8 +339,8 @@ def test_mariadb_is_copied_into_a_service_without_backups_and_gets_one_table_bac
             "--mount",
             f"source={name}_data,target=/var/lib/mysql",
         )
-        shop.site.lab.create(name, *flags, *backup, image)
-        shop.site.lab.until(lambda name=name: answers(name), "the database", timeout=240)
+        shop.lab.create(name, *flags, *backup, image)
+        shop.lab.until(lambda name=name: answers(name), "the database", timeout=240)
     sql(
         "blog",
         "CREATE TABLE posts (n int) WITH SYSTEM VERSIONING; "

@@ -21,7 +21,7 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.network.netlink.namespaces import Namespace
 from tests.e2e.conftest import running_hosts
-from tests.network.test_recovery import IMAGE, Site
+from tests.network.test_recovery import IMAGE, OverlayLab
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -45,7 +45,7 @@ nsenter --net=/run/netns/router sh -ec '
 
 
 @dataclass
-class Tunnelled(Site):
+class Tunnelled(OverlayLab):
     keys: dict[str, tuple[str, str]] = field(default_factory=dict)
 
     @property

@@ -7,16 +7,13 @@ import pty
 import subprocess
 import sys
 import tarfile
-from dataclasses import dataclass
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
-from tests.e2e.conftest import Commands, running_lab
-from tests.engine.engine import EngineMissing
+from tests.e2e.conftest import running_hosts
 from tests.network import postgres
+from tests.network.postgres_stack import PostgresStack, load_image
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -36,68 +33,16 @@ volumes: {{data: {{}}}}
 """
 
 
-@dataclass
-class Shop:
-    lab: Commands
-    writer: postgres.Writer
-
-    def deploy(self):
-        self.lab.swarmlet("stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", stdin=STACK)
-
-    def copies(self, name="shop_data", column="Claim"):
-        """That column of each node's copy."""
-        template = "{{.Node}}={{." + column + "}}"
-        listed = self.lab.swarmlet("volume", "ls", "-f", f"name={name}", "--format", template)
-        return dict(line.split("=") for line in listed.splitlines())
-
-    def home(self):
-        (home,) = (node for node, claim in self.copies().items() if claim)
-        return home
-
-    def free_node(self, *, but=()):
-        """A node that is not the volume's, and has no old copy."""
-        node = next(name for name in NODES if name not in (self.home(), *but))
-        if node in self.copies():
-            self.lab.swarmlet("volume", "rm", "--node", node, "shop_data")
-            self.lab.until(lambda: node not in self.copies(), "the old copy gone")
-        return node
-
-    def assert_serves_all_rows_on(self, node):
-        count = len(self.writer.acknowledged)
-        self.lab.until(lambda: len(self.writer.acknowledged) > count + 2, "new rows", timeout=180)
-        acknowledged = set(self.writer.acknowledged)
-        stored = self.lab.until(lambda: self.writer.query("select n from rows"), "the rows")
-        assert acknowledged - set(map(int, stored.split())) == set()
-        assert [task["Node"] for task in self.lab.tasks("shop_db")] == [node] == [self.home()]
-
-    def waits(self, text):
-        self.lab.until(
-            lambda: text in self.lab.swarmlet("service", "ps", "--no-trunc", "shop_db"), text, timeout=90
-        )
-        assert self.lab.tasks("shop_db") == []
-
-    def run(self, *words, **options):
-        """For commands whose input or output is not text."""
-        command = [sys.executable, "-m", "swarmlet", "-H", self.lab.host, *words]
-        return subprocess.run(command, capture_output=True, timeout=120, **options)
-
-
 @pytest.fixture(scope="module")
-def shop(tmp_path_factory):
-    image = tmp_path_factory.mktemp("postgres") / "image.tar"
-    try:
-        hosts.require()
-        postgres.write_image(image)
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    with running_lab("--hosts", "--managers", "3", runtime="docker") as lab:
+def shop():
+    with running_hosts("--managers", "3", images=[]) as lab:
         hosted = Lab.load(lab.directory)
-        hosted.load_image(image, "postgres-test:1")
+        load_image(lab)
         lab.lab("exec", "manager2", "--", "docker", "volume", "create", "shop_data")
         with postgres.Writer([node.address for node in hosted.layout.nodes]) as writer:
-            shop = Shop(lab, writer)
+            shop = PostgresStack(lab, writer)
             lab.until(shop.copies, "the volume that was made by hand")
-            shop.deploy()
+            shop.deploy(STACK)
             shop.assert_serves_all_rows_on("manager2")
             yield shop
 
@@ -106,7 +51,7 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
     lab, home = shop.lab, shop.home()
 
     def waits(why):
-        shop.waits(f"waits for {home}, which has its volume shop_data (the node is {why})")
+        shop.assert_waits(f"waits for {home}, which has its volume shop_data (the node is {why})")
 
     lab.lab("kill", home)
     lab.use_live_manager()
@@ -119,7 +64,7 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
     waits("drained")
     lab.swarmlet("stack", "rm", "shop")
     lab.swarmlet("node", "update", "--availability", "active", home)
-    shop.deploy()
+    shop.deploy(STACK)
     shop.assert_serves_all_rows_on(home)
 
 
@@ -216,10 +161,10 @@ def test_volume_is_imported_and_exported_through_any_manager(shop, tmp_path):
     shop.lab.host = next(node["host"] for node in shop.lab.status().values() if not node["leader"])
     importing = ("volume", "import", "--node", "manager3", "photos", "-")
 
-    refused = shop.run(*importing, input=an_archive("link", type=tarfile.SYMTYPE, linkname="/etc"))
+    refused = shop.lab.binary(*importing, stdin=an_archive("link", type=tarfile.SYMTYPE, linkname="/etc"))
     assert b"outside the volume" in refused.stderr and refused.returncode == 1
-    assert shop.run(*importing, input=an_archive("one", data, uid=7)).stdout == b"photos\n"
-    assert b"has a volume photos already" in shop.run(*importing, input=an_archive("two")).stderr
+    assert shop.lab.binary(*importing, stdin=an_archive("one", data, uid=7)).stdout == b"photos\n"
+    assert b"has a volume photos already" in shop.lab.binary(*importing, stdin=an_archive("two")).stderr
     shop.lab.until(lambda: shop.copies("photos"), "the volume in the list")
     shop.lab.swarmlet("volume", "export", "--output", str(tmp_path / "photos.tar"), "photos")
 
@@ -264,12 +209,12 @@ def test_released_volume_does_not_start_the_database_on_an_old_copy(shop):
     shop.assert_serves_all_rows_on(new)
     lab.lab("kill", new)
     lab.use_live_manager()
-    shop.waits("(the node is down)")
+    shop.assert_waits("(the node is down)")
 
     warning = lab.swarmlet("volume", "release", "shop_data", errors=True)
 
     assert f"{old} (superseded by the copy on {new}" in warning
-    shop.waits("was superseded by the copy on")
+    shop.assert_waits("was superseded by the copy on")
     lab.mend()
     lab.swarmlet("volume", "claim", "shop_data", new)
     shop.assert_serves_all_rows_on(new)
@@ -291,7 +236,7 @@ def test_restored_swarm_does_not_start_the_database_on_the_copy_that_a_move_left
     for name in (name for name in NODES if name != old):
         lab.swarmlet("swarm", "join", *join[join.index("--token") :][:3], node=name)
 
-    shop.waits(f"its volume shop_data on {old} was superseded by the copy on {new}")
+    shop.assert_waits(f"its volume shop_data on {old} was superseded by the copy on {new}")
     lab.swarmlet("volume", "claim", "shop_data", new)
     shop.assert_serves_all_rows_on(new)
 

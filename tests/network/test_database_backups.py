@@ -8,7 +8,7 @@ import pytest
 
 from tests.engine.engine import EngineMissing
 from tests.network import databases
-from tests.network.test_backups import YEARLY, Site, running_site
+from tests.network.backup_lab import YEARLY, BackupLab, running_site
 
 pytestmark = [pytest.mark.slow, pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(1500)]
 
@@ -27,7 +27,7 @@ DUMPALL, PSQL = "pg_dumpall -U boss", "psql -U boss -d postgres"
 class Database:
     """The service `db`, with a password in a secret."""
 
-    site: Site
+    site: BackupLab
     kind: str
     password: str = "first"
 

@@ -37,7 +37,7 @@ def site():
             first = hosts.first_process(hosts.boot(machine, switch, os.environ, log=log, engine=False).pid)
             stack.callback(hosts.power_off, frozenset({first}))
             running[host] = faults.Host(host, machine.address, first)
-        yield faults.Site(switch, running)
+        yield faults.Switch(switch, running)
 
 
 def socket_on(host):

@@ -36,7 +36,7 @@ SILENCE_SECONDS, RESPONSE_TIMEOUT_SECONDS = 1.0, 20.0
 
 
 @dataclass
-class Site:
+class IsolationLab:
     """`a` runs on the manager; all other services on the worker, whose nameserver is a mock."""
 
     commands: Commands
@@ -111,7 +111,7 @@ def is_shut(namespace: Path, address: str, port: int) -> bool:
 
 
 @contextmanager
-def mock_nameserver(site: Site) -> Iterator[None]:
+def mock_nameserver(site: IsolationLab) -> Iterator[None]:
     """The worker's only nameserver from the next start of its daemon. It knows every name."""
     settings = site.commands.directory / "resolv.conf"
     settings.write_text(f"nameserver {NAMESERVER}\n")
@@ -144,9 +144,9 @@ def mock_nameserver(site: Site) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
+def site() -> Iterator[IsolationLab]:
     with running_hosts("--managers", "1", "--workers", "1", images=[IMAGE]) as commands:
-        made = Site(commands)
+        made = IsolationLab(commands)
         # Tasks stay where they are while a daemon is down.
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "60s")
         with mock_nameserver(made):
@@ -172,7 +172,9 @@ def create_services(commands: Commands) -> None:
     commands.until(lambda: all(map(commands.tasks, services)), "all tasks run", timeout=120)
 
 
-def test_a_worker_says_which_network_is_the_ingress_network_and_which_are_attachable(site: Site) -> None:
+def test_a_worker_says_which_network_is_the_ingress_network_and_which_are_attachable(
+    site: IsolationLab,
+) -> None:
     path = cluster.Lab.load(site.commands.directory).layout.node(WORKER).docker_socket
     with docker.APIClient(f"unix://{path}", version="auto") as client:
         listed = {each["Name"]: each for each in client.networks()}
@@ -181,7 +183,7 @@ def test_a_worker_says_which_network_is_the_ingress_network_and_which_are_attach
                 assert (shown["Ingress"], shown["Attachable"]) == flags
 
 
-def assert_tasks_are_isolated(site: Site) -> None:
+def assert_tasks_are_isolated(site: IsolationLab) -> None:
     b = site.address("b")
     site.commands.until(lambda: connects(site.neighbour(), b, TARGET), "the task listens")
     assert connects(site.inside("a"), site.host_address(MANAGER), PUBLISHED)
@@ -193,11 +195,13 @@ def assert_tasks_are_isolated(site: Site) -> None:
     assert is_shut(site.inside("a"), b, TARGET)
 
 
-def test_on_the_ingress_network_only_the_mesh_reaches_a_task_and_only_its_published_ports(site: Site) -> None:
+def test_on_the_ingress_network_only_the_mesh_reaches_a_task_and_only_its_published_ports(
+    site: IsolationLab,
+) -> None:
     assert_tasks_are_isolated(site)
 
 
-def test_the_ingress_network_is_no_way_to_the_other_addresses_of_a_task(site: Site) -> None:
+def test_the_ingress_network_is_no_way_to_the_other_addresses_of_a_task(site: IsolationLab) -> None:
     private = site.address("b", "shut")
     run_in(site.neighbour(), "ip", "route", "add", private, "via", site.address("b"))
 
@@ -208,7 +212,7 @@ def test_the_ingress_network_is_no_way_to_the_other_addresses_of_a_task(site: Si
         run_in(site.neighbour(), "ip", "route", "del", private)
 
 
-def assert_only_tasks_with_a_way_out_get_outside_names(site: Site) -> None:
+def assert_only_tasks_with_a_way_out_get_outside_names(site: IsolationLab) -> None:
     site.commands.until(
         lambda: all(site.resolve(service, "b") == RCODE.NOERROR for service in ON_WORKER),
         "names are answered",
@@ -221,11 +225,11 @@ def assert_only_tasks_with_a_way_out_get_outside_names(site: Site) -> None:
     assert set(site.queries) == {"b.example.test.", "bridged.example.test."}
 
 
-def test_a_task_with_only_internal_networks_gets_no_outside_names(site: Site) -> None:
+def test_a_task_with_only_internal_networks_gets_no_outside_names(site: IsolationLab) -> None:
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
 
-def test_the_mtu_option_is_that_of_the_path(site: Site) -> None:
+def test_the_mtu_option_is_that_of_the_path(site: IsolationLab) -> None:
     shown = run_in(site.inside("confined"), "ip", "-json", "link", "show", "eth0")
 
     assert json.loads(shown)[0]["mtu"] == 1350
@@ -239,7 +243,7 @@ def test_the_mtu_option_is_that_of_the_path(site: Site) -> None:
         "-p tcp -s BRIDGE -j DROP",
     ],
 )
-def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: Site, rule: str) -> None:
+def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: IsolationLab, rule: str) -> None:
     subnet = site.on(WORKER, "docker", "network", "inspect", "-f", SUBNET, networks.GATEWAY_BRIDGE)
     words = rule.replace("BRIDGE", subnet).split()
     here, worker = Path("/proc/self/ns/net"), site.host_address(WORKER)
@@ -253,13 +257,13 @@ def test_a_firewall_rule_that_shuts_a_port_under_docker_shuts_it(site: Site, rul
     assert connects(here, worker, PUBLISHED)
 
 
-def test_the_dns_fallback_gives_no_outside_names_either(site: Site) -> None:
+def test_the_dns_fallback_gives_no_outside_names_either(site: IsolationLab) -> None:
     site.commands.kill_daemon(WORKER)
 
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
 
-def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: Site) -> None:
+def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: IsolationLab) -> None:
     def redirects() -> set[str]:
         listing = ("nft", "list", "table", "ip", "swarmlet_asked")
         return {run_in(site.inside(service), *listing) for service in ON_WORKER}
@@ -273,7 +277,7 @@ def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: S
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
 
-def test_tasks_that_an_earlier_version_started_are_isolated_too(site: Site) -> None:
+def test_tasks_that_an_earlier_version_started_are_isolated_too(site: IsolationLab) -> None:
     (file,) = (site.commands.directory / WORKER).glob("*/worker/attachments.json")
     records = json.loads(file.read_text())
     joined = [{**each, "asks_others": True} for each in records["joined"]]
@@ -290,7 +294,7 @@ def test_tasks_that_an_earlier_version_started_are_isolated_too(site: Site) -> N
     assert_only_tasks_with_a_way_out_get_outside_names(site)
 
 
-def test_a_port_that_is_published_no_more_is_shut_in_the_task_that_keeps_running(site: Site) -> None:
+def test_a_port_that_is_published_no_more_is_shut_in_the_task_that_keeps_running(site: IsolationLab) -> None:
     b = site.address("b")
 
     site.commands.swarmlet("service", "update", "-d", "--publish-rm", str(TARGET), "b")

@@ -8,8 +8,6 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
-from http.client import HTTPConnection
 
 import pytest
 
@@ -20,9 +18,9 @@ from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
-from tests.network.test_backups import running_site
+from tests.network.backup_lab import running_site
+from tests.network.projects import Project, projects
 from tests.released import sources
-from tests.unit.compose.up.projects import write
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -62,68 +60,6 @@ services:
 }
 
 
-class Project:
-    def __init__(self, lab, folder, files):
-        self.lab, self.folder, self.uploads = lab, folder, []
-        self.address = lab.status()["manager1"]["address"].split(":")[0]
-        write(folder, files)
-        for script in folder.glob("site/cgi-bin/*"):
-            script.chmod(0o755)
-
-    def up(self, files=None, *, folder=None, fails=False):
-        write(self.folder, files or {})
-        words = ("compose", "--project-directory", str(folder or self.folder), "up", "--pull", "never")
-        return self.lab.swarmlet(*words, errors=True, fails=fails, timeout=240)
-
-    def inside(self, service, script):
-        return self.lab.swarmlet(
-            "service", "exec", f"{self.folder.name}_{service}", "sh", "-c", script
-        ).strip()
-
-    def nodes(self, service):
-        return sorted(task["Node"] for task in self.lab.tasks(f"{self.folder.name}_{service}"))
-
-    def get(self, path, port=8081):
-        connection = HTTPConnection(self.address, port, timeout=5)
-        try:
-            connection.request("GET", path)
-            response = connection.getresponse()
-            return response.read().decode().strip() if response.status == 200 else response.status
-        except OSError:
-            return None
-        finally:
-            connection.close()
-
-    def upload(self):
-        name = f"upload{len(self.uploads)}"
-        assert self.lab.until(lambda: self.get(f"/cgi-bin/upload?{name}"), "an answer") == "stored"
-        self.uploads.append(name)
-
-    def check(self, theme):
-        """Both services serve all uploads, also one more, and the theme is that one."""
-        assert self.lab.until(lambda: self.get("/theme"), "the site", timeout=90) == theme
-        self.upload()
-        assert [self.get(f"/uploads/{name}") for name in self.uploads] == self.uploads
-        self.lab.until(
-            lambda: [self.get(f"/{name}", 8082) for name in self.uploads] == self.uploads,
-            "all media",
-            timeout=90,
-        )
-
-    def claims(self):
-        rows = self.lab.rows("volume", "ls", "--filter", f"name={self.folder.name}_")
-        return {row["Name"]: row["Node"] for row in rows if row["Claim"]}
-
-    def down(self):
-        self.lab.swarmlet("compose", "--project-directory", str(self.folder), "down")
-
-    def give_up(self):
-        """Releases the data too. Else the next project of this shape is taken for this one, renamed."""
-        self.down()
-        for name in self.claims():
-            self.lab.swarmlet("volume", "release", name)
-
-
 @pytest.fixture(scope="class")
 def lab(tmp_path_factory):
     with running_site(tmp_path_factory.mktemp("folders"), "--managers", "1", "--workers", "1") as site:
@@ -135,13 +71,7 @@ def lab(tmp_path_factory):
 
 @pytest.fixture
 def project(lab, tmp_path):
-    with ExitStack() as stack:
-
-        def make(name, files):
-            made = Project(lab, tmp_path / name, files)
-            stack.callback(made.give_up)
-            return made
-
+    with projects(lab, tmp_path) as make:
         yield make
     lab.mend()
     for node in ("manager1", "worker1"):

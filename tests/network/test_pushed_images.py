@@ -113,7 +113,9 @@ secrets:
 """
 
 
-class Site:
+class BuildLab:
+    """A swarm, and the laptop that builds its images."""
+
     def __init__(self, commands, laptop):
         self.commands, self.laptop = commands, laptop
         self.lab = cluster.Lab.load(commands.directory)
@@ -223,7 +225,7 @@ def site():
         directory = commands.directory.parent
         laptop = Laptop(directory, key := make_key(directory / "key"))
         stack.callback(laptop.disconnect)
-        site = Site(commands, laptop)
+        site = BuildLab(commands, laptop)
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "8s")
         commands.swarmlet("swarm", "leave", node=LAPTOP)
         commands.swarmlet("node", "rm", "--force", LAPTOP)

@@ -23,7 +23,7 @@ SERVER = ("httpd", "-f", "-p", "80", "-h", "/etc")
 
 
 @dataclass
-class Site:
+class OverlayLab:
     """`web` runs on the worker and has a published port; `dns_client` runs on the manager."""
 
     commands: Commands
@@ -96,9 +96,9 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
+def site() -> Iterator[OverlayLab]:
     with running_hosts("--managers", "1", "--workers", "1", images=[IMAGE]) as commands:
-        made = Site(commands)
+        made = OverlayLab(commands)
         commands.swarmlet("network", "create", "-d", "overlay", "--attachable", "front")
         made.serve("web", WORKER, "--network", "front", "--publish", "7003:80")
         made.serve("asker", MANAGER, "--network", "front")

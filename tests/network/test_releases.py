@@ -71,7 +71,7 @@ configs:
 
 
 @dataclass
-class Shop:
+class ReleasedStack:
     lab: Commands
     directory: Path
 
@@ -106,13 +106,15 @@ def shop(tmp_path_factory):
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         for version in (1, 2, 3):
             Lab.load(lab.directory).load_image(directory / "image.tar", f"shop:{version}")
-        shop = Shop(lab, directory)
+        shop = ReleasedStack(lab, directory)
         shop.deploy(1, "pw1")
         shop.started()
         yield shop
 
 
-def test_a_release_waits_for_its_migration_survives_a_reboot_and_can_be_undone_whole(shop: Shop) -> None:
+def test_a_release_waits_for_its_migration_survives_a_reboot_and_can_be_undone_whole(
+    shop: ReleasedStack,
+) -> None:
     (shop.directory / "locked").touch()
     assert "shop_worker was not deployed" in shop.deploy(2, "pw1", fails=True)
     assert shop.started() == ["migrate v2 site2 pw1"]
@@ -145,7 +147,7 @@ def test_a_release_waits_for_its_migration_survives_a_reboot_and_can_be_undone_w
     assert (shop.started(), shop.images()) == (["web v1 site1 pw1"] * 3, {"shop:1": 3})
 
 
-def test_the_shared_password_is_rotated_both_ways_while_a_canary_is_held(shop: Shop) -> None:
+def test_the_shared_password_is_rotated_both_ways_while_a_canary_is_held(shop: ReleasedStack) -> None:
     def assert_rotated(password: str, said: str) -> None:
         started = [line for line in shop.started() if not line.startswith("worker")]
         assert started == [f"web v3 site3 {password}", *[f"web v1 site1 {password}"] * 2]

@@ -49,7 +49,7 @@ def previous(tmp_path: Path) -> Path:
     return installed
 
 
-class Site:
+class UpgradeLab:
     """A lab whose daemons are of the previous build until they are upgraded."""
 
     def __init__(self, lab: Lab, previous: Path) -> None:
@@ -120,10 +120,12 @@ async def site(previous: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
             )
             lab = await stack.enter_async_context(fresh_lab(runtime="docker", hosts=True))
         await asyncio.to_thread(lab.load_image, image, IMAGE)
-        yield Site(lab, previous)
+        yield UpgradeLab(lab, previous)
 
 
-async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_no_task(site: Site) -> None:
+async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_no_task(
+    site: UpgradeLab,
+) -> None:
     create = partial(site.commands.create, "web", "--publish", "8080:80", IMAGE, *SERVER, replicas=3)
     await asyncio.to_thread(create)
     # Daemons that take longer than three heartbeats to start would lose their tasks to other nodes.

@@ -34,7 +34,9 @@ SHOP = "shop.test"
 WAIT_SECONDS = 180.0
 
 
-class Site:
+class RouterLab:
+    """Hosts with Traefik as their router, and the clients that ask it."""
+
     def __init__(self, commands):
         self.commands = commands
         self.lab = cluster.Lab.load(commands.directory)
@@ -101,7 +103,7 @@ def running_site(directory, *, managers, workers):
     with running_lab(
         f"--managers={managers}", f"--workers={workers}", "--hosts", runtime="docker"
     ) as commands:
-        site = Site(commands)
+        site = RouterLab(commands)
         site.lab.load_image(image, IMAGE)
         traefik.use_as_router(commands)
         site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "10s")

@@ -35,13 +35,13 @@ def lab() -> Iterator[Commands]:
         yield commands
 
 
-def site_of(lab: Commands) -> faults.Site:
-    return faults.site_of(cluster.Lab.load(lab.directory))
+def switch_of(lab: Commands) -> faults.Switch:
+    return faults.switch_of(cluster.Lab.load(lab.directory))
 
 
 @contextmanager
 def hung_engine(lab: Commands) -> Iterator[None]:
-    host = site_of(lab).hosts["worker1"]
+    host = switch_of(lab).hosts["worker1"]
     engine = [pid for pid in host.pids() if Path(f"/proc/{pid}/comm").read_text() == "dockerd\n"]
     processes.send(engine, signal.SIGSTOP)
     try:
@@ -94,7 +94,7 @@ def test_a_follower_gets_the_lines_of_a_hung_engine_once_it_responds(lab: Comman
 
 
 def test_a_node_that_is_cut_off_but_still_ready_is_named(lab: Commands) -> None:
-    with faults.cut(site_of(lab), "worker1"):
+    with faults.cut(switch_of(lab), "worker1"):
         output = lab.swarmlet("service", "logs", "--tail=1", "talker", fails=True, timeout=30)
 
     assert "node worker1 does not respond" in output

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.e2e.conftest import running_hosts
-from tests.network.test_database import Shop
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -51,7 +50,7 @@ def test_written_volumes_are_kept_within_a_limit_and_can_be_read_and_removed(lab
     lab.mend()
     names = {row["Name"] for row in listed(lab, "left by loose.1 at /var/lib/db")}
     assert names == engine_volumes(lab, "worker1")
-    archives = [Shop(lab, None).run("volume", "export", name).stdout for name in names]
+    archives = [lab.binary("volume", "export", name).stdout for name in names]
     assert sum(b"./big" in archive for archive in archives) == 1
     lab.swarmlet("volume", "rm", *names)
     lab.until(lambda: not listed(lab, "loose"), "none listed")

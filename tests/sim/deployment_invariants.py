@@ -17,7 +17,7 @@ from typing import Any, cast
 from swarmlet.api import pb, taskstate
 from swarmlet.store.watch import Change
 from tests.sim.clusterworld import ClusterWorld
-from tests.sim.shop import COMPLETED, HEALTHY, STACK, Builds, Release, Shop, ShopEngine
+from tests.sim.shop import COMPLETED, HEALTHY, STACK, Builds, Release, ShopEngine, StackFiles
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class DeploymentChecker:
 
     # ---- what is asked for
 
-    def stack_requested(self, shop: Shop) -> dict[str, Release]:
+    def stack_requested(self, shop: StackFiles) -> dict[str, Release]:
         """Call it before `stack deploy`. Returns the release of each service."""
         services = shop.services()
         releases = {

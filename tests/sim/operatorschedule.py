@@ -38,7 +38,7 @@ _SETTINGS: dict[str, list[Any]] = {
     "failure_action": ["pause", "rollback"],
     "web_replicas": [1, 2, 3],
 }
-"""Of `shop.Shop`, with the values that they may get."""
+"""Of `shop.StackFiles`, with the values that they may get."""
 
 Command = tuple[str, dict[str, Any]]
 

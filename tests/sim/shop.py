@@ -72,7 +72,7 @@ class Builds:
 
 
 @dataclass
-class Shop:
+class StackFiles:
     """The operator's files, as they are now."""
 
     app_image: str

@@ -17,7 +17,7 @@ from tests.sim.deployment_invariants import DeploymentChecker, key_of
 from tests.sim.final_checks import differences
 from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
 from tests.sim.schedule import Step
-from tests.sim.shop import FOLLOW_SECONDS, FOLLOWED, SECRET, STACK, Builds, Release, Shop, ShopEngine
+from tests.sim.shop import FOLLOW_SECONDS, FOLLOWED, SECRET, STACK, Builds, Release, ShopEngine, StackFiles
 from tests.sim.terminal import Result
 
 STEADY_TIMEOUT_SECONDS = 8.0
@@ -41,7 +41,7 @@ class StackOperator(Operator):
     def __init__(self, world: ClusterWorld, directory: Path, rng: random.Random) -> None:
         super().__init__(world, directory, rng)
         self._builds = builds = Builds(world.registry)
-        self._shop = Shop(builds.push("app", "good"), builds.push("db", "good"))
+        self._shop = StackFiles(builds.push("app", "good"), builds.push("db", "good"))
         self._edits = 0
         self._before: _Before
         self._watching = ExitStack()

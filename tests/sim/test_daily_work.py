@@ -25,7 +25,7 @@ class OneShotEngine(Engine):
         return Behaviour(run_seconds=1.0, exit_code=0) if is_once else super()._behaviour_of_image(task)
 
 
-class Shop(Operator):
+class ProjectOperator(Operator):
     """web waits for migrate, and that for db."""
 
     async def start(self):
@@ -104,7 +104,7 @@ def story(test):
             )
             with exceptions_are_violations(world):
                 try:
-                    shop = Shop(world, tmp_path, random.Random(0))
+                    shop = ProjectOperator(world, tmp_path, random.Random(0))
                     await shop.start()
                     await test(shop)
                     assert not world.invariants.violations

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.deploy import site
-from tests.deploy.site import Site
+from tests.deploy.site import AnsibleSwarm
 from tests.deploy.wheels import pack_requirements
 from tests.vm import uml
 from tests.vm.machines import VirtualMachines
@@ -27,14 +27,14 @@ def why_not() -> str | None:
 
 
 @contextmanager
-def bare_machines() -> Iterator[Site]:
+def bare_machines() -> Iterator[AnsibleSwarm]:
     """Switched on, with nothing installed. Nothing is left of them afterwards."""
     machines = VirtualMachines(Path(tempfile.mkdtemp(prefix="swvm-")))
     try:
         pack_requirements(machines.directory / "wheels")
         machines.make_disk()
         machines.boot(*NODES)
-        yield Site(machines, NODES, own_kernels=True)
+        yield AnsibleSwarm(machines, NODES, own_kernels=True)
     finally:
         machines.close()
 

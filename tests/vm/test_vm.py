@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.deploy.site import Site, changes, until
+from tests.deploy.site import AnsibleSwarm, changes, until
 from tests.vm.lab import NODES, bare_machines, why_not
 from tests.vm.machines import VirtualMachines
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.root, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
+def site() -> Iterator[AnsibleSwarm]:
     if reason := why_not():
         pytest.skip(reason)
     with bare_machines() as here:
@@ -35,7 +35,7 @@ def members(*names: str) -> set[str]:
     return {f"{name} Ready Active manager" for name in names}
 
 
-def until_members(site: Site, requested: str, desired: set[str]) -> None:
+def until_members(site: AnsibleSwarm, requested: str, desired: set[str]) -> None:
     def so() -> bool:
         # While it boots, its daemon does not answer.
         with suppress(AssertionError):
@@ -45,7 +45,7 @@ def until_members(site: Site, requested: str, desired: set[str]) -> None:
     until(so, f"{requested} sees {desired}", timeout=TIMEOUT_SECONDS)
 
 
-def until_three_replicas_run_on(site: Site, *names: str) -> None:
+def until_three_replicas_run_on(site: AnsibleSwarm, *names: str) -> None:
     until(
         lambda: sum(len(site.containers(name)) for name in names) == 3,
         f"three replicas on {names}",
@@ -53,7 +53,7 @@ def until_three_replicas_run_on(site: Site, *names: str) -> None:
     )
 
 
-def answers(site: Site, name: str) -> bool:
+def answers(site: AnsibleSwarm, name: str) -> bool:
     """Whether the published port does there."""
     url = f"http://{site.machines.address(name)}:8080/passwd"
     with suppress(OSError), urllib.request.urlopen(url, timeout=REQUEST_TIMEOUT_SECONDS) as response:
@@ -61,14 +61,14 @@ def answers(site: Site, name: str) -> bool:
     return False
 
 
-def balanced_to(site: Site, name: str) -> int:
+def balanced_to(site: AnsibleSwarm, name: str) -> int:
     """To how many tasks the kernel there leads the published port."""
     table = site.machines.run(name, "sh", "-c", "nsenter --net=$(echo /run/netns/*-ingress) ipvsadm -Ln")
     assert ":8080 rr" in table
     return len(re.findall(r"-> \S+:80 +Masq", table))
 
 
-def test_bare_machines_become_a_swarm(site: Site) -> None:
+def test_bare_machines_become_a_swarm(site: AnsibleSwarm) -> None:
     site.play("site")
 
     until_members(site, "node2", members(*NODES))
@@ -77,11 +77,11 @@ def test_bare_machines_become_a_swarm(site: Site) -> None:
     site.swarmlet("node1", "swarm", "update", "--dispatcher-heartbeat", "15s")
 
 
-def test_a_second_run_changes_nothing(site: Site) -> None:
+def test_a_second_run_changes_nothing(site: AnsibleSwarm) -> None:
     assert changes(site.play("site")) == dict.fromkeys(NODES, 0)
 
 
-def test_a_published_port_answers_on_every_machine_by_ipvs(site: Site) -> None:
+def test_a_published_port_answers_on_every_machine_by_ipvs(site: AnsibleSwarm) -> None:
     site.serve(replicas=3)
 
     assert [len(site.containers(name)) for name in NODES] == [1, 1, 1]
@@ -89,7 +89,7 @@ def test_a_published_port_answers_on_every_machine_by_ipvs(site: Site) -> None:
     assert [balanced_to(site, name) for name in NODES] == [3, 3, 3]
 
 
-def test_systemd_starts_a_killed_daemon_again_and_its_tasks_run_on(site: Site) -> None:
+def test_systemd_starts_a_killed_daemon_again_and_its_tasks_run_on(site: AnsibleSwarm) -> None:
     before = site.containers("node2")
 
     site.machines.run("node2", "systemctl", "kill", "--signal=KILL", "swarmlet")
@@ -103,7 +103,7 @@ def test_systemd_starts_a_killed_daemon_again_and_its_tasks_run_on(site: Site) -
     assert site.containers("node2") == before
 
 
-def test_the_daemon_stops_cleanly_and_its_tasks_run_on(site: Site) -> None:
+def test_the_daemon_stops_cleanly_and_its_tasks_run_on(site: AnsibleSwarm) -> None:
     before = site.containers("node2")
 
     site.machines.run("node2", "systemctl", "stop", "swarmlet")
@@ -115,7 +115,7 @@ def test_the_daemon_stops_cleanly_and_its_tasks_run_on(site: Site) -> None:
     until_members(site, "node2", members(*NODES))
 
 
-def test_replicas_of_a_machine_without_power_run_elsewhere(site: Site) -> None:
+def test_replicas_of_a_machine_without_power_run_elsewhere(site: AnsibleSwarm) -> None:
     site.machines.power_off(["node3"])
 
     until_members(site, "node1", members("node1", "node2") | {"node3 Down Active manager"})
@@ -123,7 +123,7 @@ def test_replicas_of_a_machine_without_power_run_elsewhere(site: Site) -> None:
     assert answers(site, "node1") and answers(site, "node2")
 
 
-def test_a_machine_that_has_power_again_comes_back_by_itself(site: Site) -> None:
+def test_a_machine_that_has_power_again_comes_back_by_itself(site: AnsibleSwarm) -> None:
     site.machines.boot("node3")
 
     until_members(site, "node3", members(*NODES))
@@ -131,7 +131,7 @@ def test_a_machine_that_has_power_again_comes_back_by_itself(site: Site) -> None
     assert balanced_to(site, "node3") == 3
 
 
-def test_a_machine_can_be_shut_down_and_switched_on_again(site: Site) -> None:
+def test_a_machine_can_be_shut_down_and_switched_on_again(site: AnsibleSwarm) -> None:
     assert isinstance(site.machines, VirtualMachines)
 
     site.machines.halt("node1")

@@ -19,7 +19,7 @@ from tests.unit.manager.dispatcher.fakes import leading
 OLD, NEW = "10.0.0.2", "10.0.0.3"
 
 
-class Site:
+class NodeAndLeader:
     """A node at OLD, and the daemons that call its leader."""
 
     def __init__(self):
@@ -100,7 +100,7 @@ def virtually(test):
 @pytest.mark.parametrize("advertised", [NEW, OLD])
 @virtually
 async def test_a_copy_is_refused_and_named_while_the_original_lives(advertised, says, is_relayed):
-    site = Site()
+    site = NodeAndLeader()
     original = Daemon(site, OLD, is_relayed=is_relayed)
     copy = Daemon(site, advertised, source=NEW, says=says, after=5)
 
@@ -114,7 +114,7 @@ async def test_a_copy_is_refused_and_named_while_the_original_lives(advertised, 
 @pytest.mark.parametrize("seconds_before", [2, 10], ids=["undecided", "known"])
 @virtually
 async def test_the_original_keeps_its_place_if_the_copy_finds_the_new_leader_first(seconds_before):
-    site = Site()
+    site = NodeAndLeader()
     original, copy = Daemon(site, OLD), Daemon(site, NEW, pause=0.1, after=1)
     await site.lead(seconds_before)
 
@@ -128,7 +128,7 @@ async def test_the_original_keeps_its_place_if_the_copy_finds_the_new_leader_fir
 @pytest.mark.parametrize("says", ["hello", "copy"])
 @virtually
 async def test_a_known_copy_does_not_replace_an_original_that_is_off_and_is_forgotten_when_it_ends(says):
-    site = Site()
+    site = NodeAndLeader()
     Daemon(site, OLD).power_off(after=10)
     copy = Daemon(site, NEW, says=says, after=1)
 
@@ -143,7 +143,7 @@ async def test_a_known_copy_does_not_replace_an_original_that_is_off_and_is_forg
 
 @virtually
 async def test_an_original_that_can_run_no_tasks_keeps_its_place():
-    site = Site()
+    site = NodeAndLeader()
     Daemon(site, OLD, says="not_ready", pause=10)
     copy = Daemon(site, NEW, after=11)
 
@@ -154,7 +154,7 @@ async def test_an_original_that_can_run_no_tasks_keeps_its_place():
 
 @virtually
 async def test_a_node_returns_at_a_new_address_after_a_power_loss_without_going_down():
-    site = Site()
+    site = NodeAndLeader()
     Daemon(site, OLD).power_off(after=5)
     moved = Daemon(site, NEW, after=5)
 
@@ -166,7 +166,7 @@ async def test_a_node_returns_at_a_new_address_after_a_power_loss_without_going_
 
 @virtually
 async def test_a_node_behind_a_router_returns_at_once_after_a_restart():
-    site = Site()
+    site = NodeAndLeader()
     Daemon(site, OLD, source="192.0.2.9").power_off(after=6)
     restarted = Daemon(site, OLD, source="192.0.2.9", after=6)
 
