@@ -12,6 +12,7 @@ import pytest
 import structlog
 
 from tests import lab_logs
+from tests.data_stories import DATA_STORIES
 
 UNIT = Path(__file__).with_name("unit")
 SIMULATION = Path(__file__).with_name("sim")
@@ -72,7 +73,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # hundreds of examples: ordinary ones beside them cover the same.
         if not _is_covering(item.path) or hasattr(getattr(item, "obj", None), "hypothesis"):
             item.add_marker("no_cover")
+    items.sort(key=_start_order)
     gc.freeze()
+
+
+def _start_order(item: pytest.Item) -> int:
+    """Long stories come first, so that none of them runs alone at the end. All else keeps its order."""
+    places = (place for place, path in enumerate(DATA_STORIES) if item.nodeid.startswith(path))
+    return next(places, len(DATA_STORIES))
 
 
 @functools.cache

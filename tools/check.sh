@@ -2,7 +2,8 @@
 # Checks a change. Run it from anywhere, as any user; tests that need root or a Docker Engine skip and say so.
 #
 #   tools/check.sh               generated code, style, types, layers, unit tests, and one story with real daemons
-#   tools/check.sh --rest        all other default tests
+#   tools/check.sh --first       the same
+#   tools/check.sh --rest        all other default tests; with names after it, such as `network`, those suites
 #   tools/check.sh --all         both, with coverage, and every on-demand suite: as root, after `.ci/run --all`
 #   tools/check.sh ARGUMENT...   pytest with these arguments, and nothing else
 #
@@ -10,7 +11,7 @@
 #   CHECK_JOBS=...   how many files of tests run side by side (default: processors + 2)
 #   CHECK_COVERAGE=1 fail if the unit tests cover too little of the core packages
 #   CHECK_REPORT=... where --rest keeps its JUnit report
-#   CHECK_SUITES=1   fail if a suite runs no test: for machines that have all that the tests need
+#   CHECK_SUITES=1   fail if a suite runs no test or a story on data is skipped: for fully equipped machines
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -36,9 +37,11 @@ fi
 export COVERAGE_FILE=$scratch/coverage
 
 pytest=("$python" -m pytest -o cache_dir="$scratch/pytest")
+suites=()
 case $* in
-  '') scope=first ;;
-  --rest | --all) scope=${1#--} ;;
+  '' | --first) scope=first ;;
+  --all) scope=all ;;
+  --rest | '--rest '*) scope=rest suites=("${@:2}") ;;
   *)
     "${pytest[@]}" "$@"
     exit
@@ -73,8 +76,8 @@ finish() {
   return "$failed"
 }
 
-# Tests of real daemons mostly wait; by file, because those of one share what they start. In the
-# order of their names: those that take longest come first, and small ones fill what is left.
+# Tests of real daemons mostly wait; by file, because those of one share what they start. The long
+# stories of tests/data_stories.py come first, and the others in the order of their names.
 by_file=(--dist loadfile --no-loadscope-reorder)
 story=tests/e2e/test_story.py
 
@@ -110,7 +113,7 @@ first() {
   done
 }
 
-rest() {
+lint_deployment() {
   # It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
   beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
     ansible-lint -q --offline --profile production
@@ -121,17 +124,23 @@ rest() {
   else
     echo "not installed: vagrant; vagrant/ is not checked" >&2
   fi
+}
+
+rest() {
+  case " ${suites[*]:-deploy} " in
+    *' deploy '*) lint_deployment ;;
+  esac
 
   step "other tests"
   local status=0
-  "${pytest[@]}" -n "$jobs" "${by_file[@]}" --ignore tests/unit --ignore "$story" \
+  "${pytest[@]}" -n "$jobs" "${by_file[@]}" --ignore tests/unit --ignore "$story" "${suites[@]/#/tests/}" \
     --junitxml="${CHECK_REPORT:-$scratch/report.xml}" --durations=25 || status=$?
   finish
   [ "$status" = 0 ] || exit "$status"
 
   if [ -n "${CHECK_SUITES:-}" ]; then
-    step "every suite ran"
-    "$python" -m tools.check_suites "${CHECK_REPORT:-$scratch/report.xml}"
+    step "every suite and every story on data ran"
+    "$python" -m tools.check_suites "${CHECK_REPORT:-$scratch/report.xml}" "${suites[@]}"
   fi
 }
 

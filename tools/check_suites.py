@@ -1,17 +1,24 @@
-"""Fails if a suite that CI is meant to run passed no test, by pytest's JUnit report.
+"""Fails if a suite that CI is meant to run passed no test, or a story on data was skipped.
 
-python -m tools.check_suites REPORT
+    python -m tools.check_suites REPORT [SUITE...]
+
+REPORT is pytest's JUnit report of these suites, by default of all.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from xml.etree import ElementTree
+
+from tests.data_stories import DATA_STORIES
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
 ELSEWHERE = frozenset({"unit", "vm"})
 """The README's test command runs the first, and the second runs only on demand."""
+ON_DEMAND = "only with -m "
+"""How `tests/conftest.py` begins the reason for a test that nobody asked for."""
 
 
 def expected_suites(tests: Path = TESTS) -> set[str]:
@@ -20,21 +27,37 @@ def expected_suites(tests: Path = TESTS) -> set[str]:
     return {path.parts[0] for path in files} - ELSEWHERE
 
 
-def passed_suites(report: Path) -> set[str]:
-    """Returns the suites in which at least one test passed."""
-    return {
-        case.attrib["classname"].split(".")[1]
-        for case in ElementTree.parse(report).iter("testcase")
-        if not {child.tag for child in case} & {"skipped", "failure", "error"}
-    }
+def main(report: Path, suites: Sequence[str] = ()) -> int:
+    cases = list(ElementTree.parse(report).iter("testcase"))
+    problems = list(_problems(cases, suites or sorted(expected_suites())))
+    for problem in problems:
+        sys.stderr.write(f"{problem}\n")
+    return 1 if problems else 0
 
 
-def main(report: Path) -> int:
-    idle = sorted(expected_suites() - passed_suites(report))
-    for suite in idle:
-        sys.stderr.write(f"no test of tests/{suite} ran: all were skipped, or none was selected\n")
-    return 1 if idle else 0
+def _problems(cases: Sequence[ElementTree.Element], suites: Sequence[str]) -> Iterator[str]:
+    stories = [path for path in DATA_STORIES if Path(path).parts[1] in suites]
+    for path in dict.fromkeys([*(f"tests/{suite}" for suite in suites), *stories]):
+        if not any(map(_has_passed, _cases_of(path, cases))):
+            yield f"no test of {path} ran: all were skipped, or none was selected"
+    for path in stories:
+        for case in _cases_of(path, cases):
+            skipped = case.find("skipped")
+            if skipped is None:
+                continue
+            reason = skipped.get("message", "")
+            if not reason.startswith(ON_DEMAND):
+                yield f"{case.get('name')} of {path} guards data, and was skipped: {reason}"
+
+
+def _cases_of(path: str, cases: Sequence[ElementTree.Element]) -> list[ElementTree.Element]:
+    module = path.removesuffix(".py").replace("/", ".")
+    return [case for case in cases if f"{case.get('classname')}.".startswith(f"{module}.")]
+
+
+def _has_passed(case: ElementTree.Element) -> bool:
+    return not {child.tag for child in case} & {"skipped", "failure", "error"}
 
 
 if __name__ == "__main__":
-    raise SystemExit(main(Path(sys.argv[1])))
+    raise SystemExit(main(Path(sys.argv[1]), sys.argv[2:]))

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the suites that take too long for every change, each to its end, and sums them up. Needs root and
-# what `.ci/run --all` installs: a suite that skips a test has failed.
+# what `.ci/run --on-demand` installs: a suite that skips a test has failed.
 #
 #   tools/on_demand.sh            all but longrun, some side by side
 #   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture longrun
@@ -17,7 +17,7 @@ marked() {
 
 run() {
   case $1 in
-    # Their hosts mostly wait, so files run side by side. By name: those of tests/deploy take longest.
+    # Their hosts mostly wait, so files run side by side. Those of tests/deploy, the longest, come early.
     slow) marked slow -n "${CHECK_JOBS:-$(($(nproc) + 1))}" --dist loadfile --no-loadscope-reorder ;;
     deploy | ipvs | vm) marked "$1" "tests/$1" ;;
     # With Debian's client, which is no newer than its engine.

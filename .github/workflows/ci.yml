@@ -1,42 +1,37 @@
+# The jobs together run what `.ci/run` runs without arguments.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
-    inputs:
-      command:
-        type: string
-        required: true
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}-${{ inputs.command }}
+  group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
-  check:
-    runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.command && 300 || 90 }}
-    container:
-      image: debian:12
-      # The tests start engines and make hosts out of namespaces. An engine cannot keep its data on the
-      # container's own overlay file system, hence the volumes. Daemons outlive their parents, hence --init.
-      options: --privileged --init --cgroupns=host --volume /tmp --volume /var/lib/docker --volume /var/cache/swarmlet
-    steps:
-      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends ca-certificates git python3
-      - uses: actions/checkout@v4
-        with:
-          # The version counts the commits, and a test upgrades from the last release.
-          fetch-depth: 0
-          persist-credentials: false
-      # For Traefik, restic and Docker's newest client, which Debian 12 lacks.
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-          generate-run-shell: false
-      - run: ${{ inputs.command || 'bash .ci/run' }}
+  style-types-unit:
+    uses: ./.github/workflows/job.yml
+    with:
+      command: bash .ci/run --first
+  suites:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Directories of tests/. Short ones share a job, because each job sets up its machine.
+        suites:
+          - browser engine
+          - deploy
+          - e2e torture
+          - examples
+          - fuzz sim
+          - ipvs
+          - network
+          - twin
+    uses: ./.github/workflows/job.yml
+    with:
+      command: bash .ci/run --rest ${{ matrix.suites }}

@@ -9,18 +9,24 @@ permissions:
   contents: read
 
 jobs:
-  all-suites:
-    uses: ./.github/workflows/ci.yml
+  on-demand:
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: [slow, deploy, ipvs, vm, sidebyside, torture, longrun]
+    uses: ./.github/workflows/job.yml
     with:
-      command: bash .ci/run --all
+      command: bash .ci/run --on-demand ${{ matrix.suite }}
+      minutes: 300
+  coverage:
+    uses: ./.github/workflows/job.yml
+    with:
+      command: CHECK_COVERAGE=1 bash .ci/run --first
   newest-dependencies:
-    uses: ./.github/workflows/ci.yml
+    uses: ./.github/workflows/job.yml
     with:
       command: NEWEST=1 bash .ci/run
-  long-run:
-    uses: ./.github/workflows/ci.yml
-    with:
-      command: bash .ci/run tests/unit/test_longrun.py && tools/on_demand.sh longrun
+      minutes: 90
   # Users get the newest patch release of the router's image, with its security fixes. conda-forge lags behind.
   default-router:
     runs-on: ubuntu-24.04

@@ -1,32 +1,74 @@
-"""CI notices when a suite runs nothing."""
+"""CI notices when a suite runs nothing, or a story on data is skipped."""
 
 import subprocess
 import sys
 
+import pytest
+import yaml
+
+from tests.data_stories import DATA_STORIES
 from tools.check_suites import TESTS, expected_suites, main
 
+STORY = "tests/network/test_data_safety.py"
 
-def a_report(path, **outcomes):
-    cases = (
-        f'<testcase classname="tests.{suite}.test_it" name="test_it">{outcomes.get(suite, "")}</testcase>'
-        for suite in expected_suites()
-        if outcomes.get(suite, "") is not None
+
+def a_case(path, outcome=""):
+    module = path.removesuffix(".py").replace("/", ".")
+    return f'<testcase classname="{module}.TestIt" name="test_it">{outcome}</testcase>'
+
+
+def a_report(directory, *cases, without=()):
+    """With these cases, and one that passed in each suite and each story."""
+    paths = {*(f"tests/{suite}" for suite in expected_suites()), *DATA_STORIES} - set(without)
+    report = directory / "report.xml"
+    report.write_text(
+        f"<testsuites><testsuite>{''.join([*map(a_case, paths), *cases])}</testsuite></testsuites>"
     )
-    path.write_text(f"<testsuites><testsuite>{''.join(cases)}</testsuite></testsuites>")
-    return path
+    return report
 
 
 def test_a_run_in_which_every_suite_passed_a_test_is_accepted(tmp_path):
-    assert main(a_report(tmp_path / "report.xml")) == 0
+    on_demand = a_case(STORY, '<skipped message="only with -m slow"/>')
+
+    assert main(a_report(tmp_path, on_demand)) == 0
 
 
 def test_suites_that_were_skipped_or_not_selected_are_named(tmp_path, capsys):
-    assert main(a_report(tmp_path / "report.xml", browser="<skipped/>", ipvs=None)) == 1
+    skipped = a_case("tests/browser", "<skipped/>")
+
+    assert main(a_report(tmp_path, skipped, without=["tests/browser", "tests/ipvs"])) == 1
 
     assert [line.split()[3] for line in capsys.readouterr().err.splitlines()] == [
         "tests/browser",
         "tests/ipvs",
     ]
+
+
+def test_one_skipped_story_on_data_fails_the_run_with_its_reason(tmp_path, capsys):
+    skipped = a_case(STORY, '<skipped message="not installed: garage"/>')
+
+    assert main(a_report(tmp_path, skipped)) == 1
+
+    assert f"{STORY} guards data, and was skipped: not installed: garage" in capsys.readouterr().err
+
+
+def test_a_missing_story_fails_only_the_job_of_its_suite(tmp_path):
+    report = a_report(tmp_path, without=[STORY])
+
+    assert main(report, ["network"]) == 1
+    assert main(report, ["sim", "deploy"]) == 0
+
+
+@pytest.mark.parametrize("path", DATA_STORIES)
+def test_the_stories_on_data_exist(path):
+    assert (TESTS.parent / path).exists()
+
+
+def test_every_suite_has_a_job_in_the_workflow():
+    workflow = yaml.safe_load((TESTS.parent / ".github/workflows/ci.yml").read_text())
+    jobs = workflow["jobs"]["suites"]["strategy"]["matrix"]["suites"]
+
+    assert expected_suites() <= set(" ".join(jobs).split())
 
 
 def test_some_tests_of_ipvs_are_selected_by_default():

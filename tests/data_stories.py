@@ -1,0 +1,11 @@
+"""The stories that guard data on real engines, and run at every change.
+
+They are long, so their files start first. `tools/check_suites.py` fails a run of CI that skipped one.
+"""
+
+DATA_STORIES = (
+    "tests/network/test_data_safety.py",
+    "tests/examples/test_django.py",
+    "tests/deploy/test_migration.py",
+)
+"""Files or directories, the longest first. Tests in them that are marked `slow` do not count."""
