@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from copy import deepcopy
+
 import yaml
 
+from swarmlet.api import pb
+from tests.sim.clusterworld import run_in
+from tests.sim.hosts import manager_on
 from tests.sim.test_daily_work import story
 
 RUN = ("run", "--rm", "--interactive=false", "--pull=never")
@@ -153,3 +159,24 @@ async def test_rollback_refuses_to_go_back_to_a_removed_service(shop):
     assert not shop.started
     await shop.run(*refusal.split('"')[-2].split()[1:])
     assert shop.spec("web").task_template.container_spec.env == ["QUEUE=redis://redis:6379"]
+
+
+@story
+async def test_up_fails_if_another_deployment_has_overtaken_it(shop):
+    async def overtake():
+        assert await shop.world.until(
+            lambda: shop.spec("web").task_template.container_spec.image == "ok:2", 30
+        )
+        service = shop._view.services.by_name("shop_web")
+        spec = deepcopy(service.spec)
+        spec.task_template.container_spec.image = "ok:3"
+        deployment = pb.Deployment(id="other", stack="shop")
+        request = pb.UpdateServiceRequest(
+            service_id=service.id, version=service.version.index, spec=spec, deployment=deployment
+        )
+        manager = manager_on(shop.world, "m0")
+        await run_in(manager.listener.process, lambda: manager.control.update_service(request))
+
+    output, _ = await asyncio.gather(shop.up(web="ok:2", status=1), overtake())
+
+    assert "another deployment has changed shop_web meanwhile" in output

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from swarmlet.cli.framework.compose_hints import hint_for
+
 if TYPE_CHECKING:
     from swarmlet.cli.options import GlobalOptions
 
@@ -126,8 +128,6 @@ def for_flag(ctx: click.Context, name: str) -> str:
     flags = _flags(ctx.command)
     parent = ctx.parent.command if ctx.parent is not None else ctx.command
     if "compose" in (ctx.command.name, parent.name):
-        from swarmlet.cli.commands.compose.hints import hint_for
-
         if hint := hint_for(str(ctx.command.name), name):
             return f"Instead: {hint}\n"
         if parent.name == "compose" and name in _flags(parent):

@@ -117,7 +117,7 @@ def _unserved(
         node_id=node_id,
         text=f"published port {_with_protocol(port, port.published_port)} leads to {published.name}, "
         f"where {nothing} on port {_with_protocol(port, port.target_port)}",
-        advice="make the program listen there, on all addresses (0.0.0.0)",
+        advice="unless the program is still starting, make it listen there, on all addresses (0.0.0.0)",
     )
 
 

@@ -173,7 +173,8 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
     for (_, name), _ in versions_of(new).items() ^ versions_of(old).items():
         yield "variables" if name in inline else _FILES
     targets = [
-        {each.file.name for each in (*container.configs, *container.secrets)} for container in containers
+        ({each.file.name for each in container.configs}, {each.file.name for each in container.secrets})
+        for container in containers
     ]
     for spec in (new, old):
         # The image has a digest and platforms only once it was looked up or built.

@@ -103,6 +103,11 @@ def carry_out(
                 click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
+    if stack.is_project and plan.is_deployment and (others := result_of(deployment.overtaken())):
+        raise CliError(
+            f"another deployment has changed {', '.join(others)} meanwhile, so these files do NOT run: "
+            f'"swarmlet service history {others[0]}" shows whose it is'
+        )
 
 
 def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
