@@ -32,7 +32,8 @@ node's description says which level its version knows.
    volumes; files of Compose projects; pushed images; options of routes, trusted proxies, wildcards, the DNS
    challenge and external account binding.
 5: project folders that keep what tasks write; backups of databases, and their rehearsals.
-6: claims for paths of a node; one-off tasks with settings of their own.
+6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
+   what tasks save.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -57,6 +58,7 @@ PROJECT_FOLDERS_LEVEL = 5
 DATABASE_BACKUPS_LEVEL = 5
 PATH_CLAIMS_LEVEL = 6
 RUN_SPECS_LEVEL = 6
+SAVED_FILES_LEVEL = 6
 
 
 class VersionTooOld(FailedPrecondition):

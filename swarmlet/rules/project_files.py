@@ -1,7 +1,8 @@
 """Files of a Compose project that tasks mount: the form and the limits of the configs that hold them.
 
 A small file is a plain config. Anything else is a compressed tar archive, cut into several configs. A
-writable folder is a volume too: the node lays the archive with the same target over it.
+writable folder is a volume too: the node lays the archive with the same target over it. So is
+a writable file: its volume is a folder with that file alone.
 """
 
 from __future__ import annotations
@@ -13,18 +14,31 @@ from swarmlet.api import pb
 
 ARCHIVE_ROOT: Final = PurePosixPath("mount")
 """The archive's first entry: the file or folder that is mounted."""
+GIT_HEADER: Final = "SWARMLET.git"
+"""On an archive's file: TRACKED or UNTRACKED. Without it, nobody knows whether git tracked the file."""
+TRACKED: Final = "tracked"
+UNTRACKED: Final = "untracked"
+GENERATION_HEADER: Final = "SWARMLET.generation"
+"""On an archive's first entry. It changes when `up` cannot see the previous archive, as after `down`.
+
+Within a generation, `up` has decided which files go. Across two, a node removes only what git tracked.
+"""
 PART_BYTES: Final = 1_000_000
 PACKED_BYTES_MAX: Final = 16 << 20
 UNPACKED_BYTES_MAX: Final = 100 << 20
 ENTRIES_MAX: Final = 10_000
 PROJECT_BYTES_MAX: Final = 32 << 20
 """Of all configs for mounts. Managers keep them in memory, for each revision."""
+REMOTE_VOLUMES_MAX: Final = 200
+"""That a node reports, so that `up` can tell whether an external volume exists."""
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
 """Files that a folder may have and still count as empty."""
 BYTECODE: Final = "__pycache__"
 """Python makes it again from the files beside it, so it is never data."""
 FOLDER_LABEL: Final = "io.swarmlet.folder"
 """On the volume of a folder that gets the project's files."""
+FILE_LABEL: Final = "io.swarmlet.folder.file"
+"""On a mount of such a volume, if the target gets only one file of it; that file's name."""
 DATA_LABEL: Final = "io.swarmlet.folder.data"
 """On the volume of a folder that gets none, if it lies in another or is for a user; that user."""
 COPIES_LABEL: Final = "io.swarmlet.folder.copies"
@@ -41,6 +55,12 @@ def is_folder(mount: pb.Mount) -> bool:
     return mount.type == pb.MOUNT_TYPE_VOLUME and FOLDER_LABEL in mount.volume_options.labels
 
 
+def saved_files(container: pb.ContainerSpec) -> dict[str, str]:
+    """The targets that get one file of a volume, each with that file's name."""
+    labels = {mount.target: mount.volume_options.labels for mount in container.mounts if is_folder(mount)}
+    return {target: each[FILE_LABEL] for target, each in labels.items() if FILE_LABEL in each}
+
+
 def folder_names(container: pb.ContainerSpec) -> list[str]:
     return sorted({mount.source for mount in container.mounts if is_folder(mount)})
 
@@ -51,8 +71,15 @@ def archive_targets(container: pb.ContainerSpec) -> set[str]:
 
 def writable_copies(container: pb.ContainerSpec) -> set[str]:
     """The targets where each task writes to a copy of its own, as all folders were below feature level 5."""
+    if COPIES_LABEL in container.labels:
+        return set()
+    return writable_configs(container) & archive_targets(container)
+
+
+def writable_configs(container: pb.ContainerSpec) -> set[str]:
+    """The targets of all files and folders that a task may change, and that no volume keeps."""
     writable = {config.file.name for config in container.configs if config.file.writable}
-    return set() if COPIES_LABEL in container.labels else writable & archive_targets(container)
+    return writable - saved_files(container).keys()
 
 
 def has_project_files(container: pb.ContainerSpec) -> bool:

@@ -1,10 +1,12 @@
 """Keeps what an ended task has written to its own copy of a project's folder, until a volume takes it over.
 
-Swarms below feature level 5 give each task such a copy. Everything blocks, and raises OSError.
+Swarms below feature level 5 give each task such a copy, and those below 6 one of a file.
+Everything blocks, and raises OSError.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 import stat
@@ -46,6 +48,27 @@ def keep(copy: Path, target: str, kept: Path, unpacked_ns: range, mount_points: 
             shutil.rmtree(smallest)
 
 
+def keep_file(copy: Path, target: str, kept: Path, created_ns: int) -> None:
+    """Keeps the copy of a single file if the task has changed it since its container was created.
+
+    Only the last task counts: it has started with the project's version, not with an earlier task's.
+    """
+    place = _file_place(kept, target)
+    if copy.stat().st_mtime_ns > created_ns:
+        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy.rename(place)
+    else:
+        place.unlink(missing_ok=True)
+
+
+def hand_over_file(kept: Path, target: str, folder: Folder, name: str) -> None:
+    """Moves the file that was kept for that path of the container into the folder."""
+    place = _file_place(kept, target)
+    if place.is_file():
+        folder.adopt_file(place, name)
+        place.unlink()
+
+
 def hand_over(kept: Path, target: str, folder: Folder) -> list[Path]:
     """Moves what was kept at that path of the container into the folder. Returns what had no place there."""
     left = []
@@ -60,3 +83,8 @@ def hand_over(kept: Path, target: str, folder: Folder) -> list[Path]:
             with suppress(OSError):
                 os.removedirs(source.parent)
     return left
+
+
+def _file_place(kept: Path, target: str) -> Path:
+    digest = hashlib.sha256(os.fsencode(target)).hexdigest()[:16]
+    return kept.parent.with_name("kept-files") / f"{kept.name}-{digest}"

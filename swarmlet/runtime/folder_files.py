@@ -28,7 +28,9 @@ from swarmlet.api import pb
 from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, UNPACKED_BYTES_MAX
 
 RECORD = ".swarmlet-files"
-CONFLICTS_MAX = 5
+CONFLICTS_MAX = 50
+KEPT_NAMES_MAX = 5
+"""Few, since they may be names of uploads, and a server may serve the record."""
 _RECORD_BYTES_MAX = 8 << 20
 _CLOCK_TICK_NS = 10**9
 _KEY, _FINGERPRINT = slice(16), slice(48)
@@ -58,26 +60,42 @@ class Folder:
             record, began_ns = _read_record(root), time.time_ns()
             report.has_files = record.has_files
             report.conflicts.extend(path[-200:] for path in record.conflicts[:CONFLICTS_MAX])
+            report.unrecorded.extend(path[-200:] for path in record.unrecorded[:CONFLICTS_MAX])
+            report.kept.extend(path[-200:] for path in record.kept[:KEPT_NAMES_MAX])
+            report.conflict_count, report.kept_count = record.conflict_count, record.kept_count
             own = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
             keys, mount_points = {each[_KEY] for each in own}, set(record.mount_points)
             for parent, entry, path, found in _files(root):
-                if _key(path) in mount_points and not found.st_size:
+                if path_key(path) in mount_points and not found.st_size:
                     continue
                 is_verified = found.st_ctime_ns < self._verified_ns
-                if _key(path) not in keys or not (is_verified or _fingerprint(parent, entry, path) in own):
+                if path_key(path) not in keys or not (
+                    is_verified or _fingerprint(parent, entry, path) in own
+                ):
                     return report
             report.is_written, self._verified_ns = False, began_ns - _CLOCK_TICK_NS
         return report
 
-    def lay(self, files: Path, mount_points: Collection[str], owner: tuple[int, int] | None = None) -> None:
+    def lay(
+        self,
+        files: Path,
+        mount_points: Collection[str],
+        owner: tuple[int, int] | None = None,
+        origin: pb.FolderRecord | None = None,
+        mounted_file: str = "",
+    ) -> None:
         """Makes the project's entries those of the directory `files`, by default with its owner.
 
-        Can be repeated after a crash, also with other files.
+        `origin` has their generation and what git tracked. `mounted_file` is set if tasks mount only that
+        entry. Can be repeated after a crash, also with other files.
         """
         owner = owner or (files.stat().st_uid, files.stat().st_gid)
         with self._lock, _opened(self._directory) as root, self._staged():
             before = _read_record(root)
-            overlay = _Overlay(files, before, self._staging, mount_points, owner)
+            if mounted_file and not _fingerprint(root, mounted_file, ""):
+                before = pb.FolderRecord()
+            kind = _FileOverlay if mounted_file else _Overlay
+            overlay = kind(files, before, self._staging, mount_points, owner, origin or pb.FolderRecord())
             if overlay.is_done:
                 return
             overlay.stage()
@@ -85,7 +103,15 @@ class Folder:
             intent.MergeFrom(before)
             self._write_record(root, intent, owner)
             overlay.merge(root, "")
-            self._write_record(root, overlay.record, owner)
+            self._write_record(root, overlay.finished_record(), owner)
+
+    def adopt_file(self, source: Path, name: str) -> None:
+        """Puts a task's version in place of the project's file, unless tasks have changed that too."""
+        with self._lock, _opened(self._directory) as root, self._staged() as staging:
+            own = {version[_FINGERPRINT] for version in _read_record(root).laid}
+            if _fingerprint(root, name, f"/{name}") in own:
+                _run("cp", "--archive", source, staging / "saved")
+                _replace_mounted(staging / "saved", root, name)
 
     def adopt(self, source: Path, below: PurePosixPath) -> bool:
         """Moves in what tasks have written at `below` in `source`, on the same file system.
@@ -138,7 +164,11 @@ class Folder:
         staged.chmod(0o600)
         os.chown(staged, *owner)
         _run("sync", "--file-system", staged)
-        os.rename(staged, RECORD, dst_dir_fd=root)
+        try:
+            os.rename(staged, RECORD, dst_dir_fd=root)
+        except IsADirectoryError:
+            os.rename(RECORD, f"{RECORD}.{os.urandom(4).hex()}", src_dir_fd=root, dst_dir_fd=root)
+            os.rename(staged, RECORD, dst_dir_fd=root)
         os.fsync(root)
 
 
@@ -152,21 +182,27 @@ class _Overlay:
         staging: Path,
         mounts: Collection[str],
         owner: tuple[int, int],
+        origin: pb.FolderRecord,
     ) -> None:
         self._before, self._staging = before, staging
         self._laid = {version[_KEY]: version for version in before.laid}
         self._own = {version[_FINGERPRINT] for version in (*before.laid, *before.pending)}
         self._known = {each[_KEY] for each in self._own}
-        self._mount_points = {*map(_key, mounts), *before.mount_points}
+        self._own |= {version[_FINGERPRINT] for version in before.left}
+        self._removable = self._known if origin.generation == before.generation else set(before.tracked)
+        self._mount_points = {*map(path_key, mounts), *before.mount_points}
         self._project: defaultdict[str, dict[str, _Entry]] = defaultdict(dict)
         self.owner = owner
         self.record = pb.FolderRecord(
             uid=self.owner[0], gid=self.owner[1], mount_points=sorted(self._mount_points)
         )
+        self.record.MergeFrom(origin)
         self._project[""]["."] = self._read(files, "")
         versions = {entry.version for entries in self._project.values() for entry in entries.values()}
         self.changed = versions if before.pending else versions - set(before.laid)
         is_same = (before.uid, before.gid) == self.owner and before.mount_points == self.record.mount_points
+        is_same &= (before.generation, before.tracked) == (origin.generation, origin.tracked)
+        self._is_repeated = versions == set(before.laid) or bool(before.conflicts)
         self.is_done = is_same and versions == set(before.laid) and not (before.pending or before.conflicts)
 
     def _read(self, source: Path, path: str) -> _Entry:
@@ -183,36 +219,49 @@ class _Overlay:
                 shutil.copy(entry.source, self._staging / entry.version, follow_symlinks=False)
                 os.chown(self._staging / entry.version, *self.owner, follow_symlinks=False)
 
+    def finished_record(self) -> pb.FolderRecord:
+        """The record after `merge`."""
+        laid = {version[_KEY] for version in self.record.laid}
+        self.record.left.extend(version for version in self._before.left if version[_KEY] not in laid)
+        # `up` reads these only once all tasks have started.
+        if self._is_repeated and not self.record.kept:
+            self.record.kept.extend(self._before.kept)
+            self.record.kept_count = self._before.kept_count
+        return self.record
+
     def merge(self, folder: int, path: str, entry: _Entry | None = None) -> None:
         """Brings the open directory up to date; `entry` is the project's, unless it has dropped it."""
         if (entry := entry if path else self._project[""]["."]) is not None:
-            self._give(folder, ".", is_new=_key(path) not in self._laid)
-            if entry.version != self._laid.get(_key(path)):
+            self._give(folder, ".", is_new=path_key(path) not in self._laid)
+            if entry.version != self._laid.get(path_key(path)):
                 os.fchmod(folder, stat.S_IMODE(entry.mode))
             self.record.laid.append(entry.version)
         present, wanted = set(os.listdir(folder)), self._project.get(f"{path}/", {})
         for name in sorted(present | wanted.keys()):
-            if name in wanted or _key(f"{path}/{name}") in self._known:
+            if name in wanted or path_key(f"{path}/{name}") in self._known:
                 # A database's latest rows may be in its log alone.
                 has_log = f"{name}-wal" in present or f"{name}-journal" in present
                 self._merge_entry(folder, name, f"{path}/{name}", wanted.get(name), has_log=has_log)
 
     def _merge_entry(self, parent: int, name: str, path: str, new: _Entry | None, *, has_log: bool) -> None:
-        found, last = _fingerprint(parent, name, path), self._laid.get(_key(path), "")
+        found, last = _fingerprint(parent, name, path), self._laid.get(path_key(path), "")
         is_own, wants_folder = found in self._own and not has_log, new is not None and stat.S_ISDIR(new.mode)
         is_folder = found == _folder_fingerprint(path)
         if is_folder and not wants_folder:
             with _opened(name, parent=parent) as folder:
                 self.merge(folder, path)
             # Removing a mount point would take the mount from a running container.
-            if is_own and _key(path) not in self._mount_points:
+            if is_own and path_key(path) not in self._mount_points:
                 with suppress(OSError):
                     os.rmdir(name, dir_fd=parent)
                     found = ""
             is_own = False
         elif is_own and not is_folder and (new is None or wants_folder):
-            if new is None and _key(path) in self._mount_points:
+            if new is None and path_key(path) in self._mount_points:
                 self.record.laid.extend(filter(None, [last]))
+                return
+            if new is None and path_key(path) not in self._removable:
+                self._keep(path, found)
                 return
             os.unlink(name, dir_fd=parent)
             found = ""
@@ -223,19 +272,37 @@ class _Overlay:
                 os.mkdir(name, stat.S_IMODE(new.mode), dir_fd=parent)
             with _opened(name, parent=parent) as folder:
                 if not found:
-                    self._laid.pop(_key(path), None)
+                    self._laid.pop(path_key(path), None)
                 self.merge(folder, path, new)
             return
-        if not wants_folder and new.version in self.changed and (is_own or not found):
-            os.rename(self._staging / new.version, name, dst_dir_fd=parent)
-        elif new.version != last and found != new.version[_FINGERPRINT]:
-            if len(self.record.conflicts) < CONFLICTS_MAX:
-                self.record.conflicts.append(os.fsencode(path[1:]).decode(errors="replace"))
+        if not wants_folder and new.version in self.changed and (is_own or self._is_removed(found, path)):
+            self._install(self._staging / new.version, parent, name)
+        elif wants_folder or (new.version != last and found != new.version[_FINGERPRINT]):
+            self._hold_back(path, is_recorded=bool(last))
             self.record.laid.extend(filter(None, [last]))
             return
         elif found:
             self._give(parent, name, is_new=False)
         self.record.laid.append(new.version)
+
+    def _is_removed(self, found: str, path: str) -> bool:
+        return not found
+
+    def _install(self, staged: Path, parent: int, name: str) -> None:
+        os.rename(staged, name, dst_dir_fd=parent)
+
+    def _keep(self, path: str, found: str) -> None:
+        self.record.left.append(found)
+        self.record.kept_count += 1
+        if len(self.record.kept) < KEPT_NAMES_MAX:
+            self.record.kept.append(_shown(path))
+
+    def _hold_back(self, path: str, *, is_recorded: bool) -> None:
+        self.record.conflict_count += 1
+        if len(self.record.conflicts) < CONFLICTS_MAX:
+            self.record.conflicts.append(_shown(path))
+            if not is_recorded:
+                self.record.unrecorded.append(_shown(path))
 
     def _give(self, parent: int, name: str, *, is_new: bool) -> None:
         """Gives the entry to the project's owner, unless a task has chosen another."""
@@ -243,6 +310,51 @@ class _Overlay:
         owner = (found.st_uid, found.st_gid)
         if owner != self.owner and (is_new or owner == (self._before.uid, self._before.gid)):
             os.chown(name, *self.owner, dir_fd=parent, follow_symlinks=False)
+
+
+class _FileOverlay(_Overlay):
+    """For a folder whose only file is mounted by itself."""
+
+    def _is_removed(self, found: str, path: str) -> bool:
+        """A task cannot remove a mounted file, so it empties it to get the project's version."""
+        return found in ("", (path_key(path) + hashlib.sha256().hexdigest())[_FINGERPRINT])
+
+    def _install(self, staged: Path, parent: int, name: str) -> None:
+        _replace_mounted(staged, parent, name)
+
+
+def _replace_mounted(staged: Path, parent: int, name: str) -> None:
+    """Gives the file the staged content, and keeps its inode.
+
+    Running containers have mounted that inode: with another in its place, what they save would be lost. It
+    is rewritten while it is out of the folder, so that a crash leaves no half of a file there. A program is
+    only replaced, since it may be running.
+    """
+    mounted = staged.with_name("mounted")
+    with suppress(FileNotFoundError):
+        os.link(name, mounted, src_dir_fd=parent, follow_symlinks=False)
+    is_rewritten = mounted.is_file() and not mounted.is_symlink() and not _is_program(mounted)
+    content, wanted = staged.read_bytes(), staged.stat()
+    _run("sync", staged)
+    os.rename(staged, name, dst_dir_fd=parent)
+    if is_rewritten:
+        os.fsync(parent)
+        with mounted.open("r+b") as file:
+            file.write(content)
+            file.truncate()
+            os.fchown(file.fileno(), wanted.st_uid, wanted.st_gid)
+            os.fchmod(file.fileno(), stat.S_IMODE(wanted.st_mode))
+            os.fsync(file.fileno())
+        os.rename(mounted, name, dst_dir_fd=parent)
+
+
+def _is_program(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(4).startswith((b"#!", b"\x7fELF"))
+
+
+def _shown(path: str) -> str:
+    return os.fsencode(path[1:]).decode(errors="replace")
 
 
 def _take_owner(origin: int, target: int, *, engine_uid: int) -> None:
@@ -283,12 +395,13 @@ def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat
                     yield folder, entry.name, f"{path}/{entry.name}", found
 
 
-def _key(path: str) -> str:
+def path_key(path: str) -> str:
+    """The digest that stands for a path in the record. The path begins with a slash."""
     return hashlib.sha256(os.fsencode(path)).hexdigest()[_KEY]
 
 
 def _folder_fingerprint(path: str) -> str:
-    return _key(path).ljust(_FINGERPRINT.stop, "/")
+    return path_key(path).ljust(_FINGERPRINT.stop, "/")
 
 
 def _fingerprint(parent: int | None, name: str, path: str) -> str:
@@ -306,7 +419,7 @@ def _fingerprint(parent: int | None, name: str, path: str) -> str:
                 digest = hashlib.file_digest(file, "sha256")  # type: ignore[arg-type]
     except FileNotFoundError:
         return ""
-    return (_key(path) + digest.hexdigest())[_FINGERPRINT]
+    return (path_key(path) + digest.hexdigest())[_FINGERPRINT]
 
 
 def _read_record(root: int) -> pb.FolderRecord:

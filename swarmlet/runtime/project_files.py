@@ -14,22 +14,40 @@ import tarfile
 import zlib
 from pathlib import Path, PurePosixPath
 
-from swarmlet.rules.project_files import ARCHIVE_ROOT, ENTRIES_MAX, UNPACKED_BYTES_MAX
+from swarmlet.api import pb
+from swarmlet.rules.project_files import (
+    ARCHIVE_ROOT,
+    ENTRIES_MAX,
+    GENERATION_HEADER,
+    GIT_HEADER,
+    TRACKED,
+    UNPACKED_BYTES_MAX,
+)
+from swarmlet.runtime.folder_files import path_key
 
 _TAR_BYTES_MAX = UNPACKED_BYTES_MAX + ENTRIES_MAX * 4096
 """With the headers of the entries."""
 
 
-def unpack(data: bytes, destination: Path, owner_ids: tuple[int, int] | None) -> None:
-    """Makes `destination` the archive's file or folder. Raises ValueError if it is invalid, and OSError."""
+def unpack(data: bytes, destination: Path, owner_ids: tuple[int, int] | None) -> pb.FolderRecord:
+    """Makes `destination` the archive's file or folder, and returns its generation and what git tracked.
+
+    Raises ValueError if it is invalid, and OSError.
+    """
     try:
         _check_size(data)
         with tarfile.open(fileobj=io.BytesIO(data), mode="r:gz") as archive:
             _extract(archive, destination, owner_ids)
+            members = archive.getmembers()
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError) as error:
         raise ValueError(f"it is no compressed tar archive: {error}") from None
     if not os.path.lexists(destination):
         raise ValueError("it is empty")
+    tracked = (each.name for each in members if each.pax_headers.get(GIT_HEADER) == TRACKED)
+    return pb.FolderRecord(
+        generation=members[0].pax_headers.get(GENERATION_HEADER, "")[:64],
+        tracked=sorted(path_key(name.removeprefix(str(ARCHIVE_ROOT))) for name in tracked),
+    )
 
 
 def _check_size(data: bytes) -> None:

@@ -23,7 +23,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.tasktemplates import FUNCTIONS, expand_container_spec
-from swarmlet.rules.project_files import is_project_file
+from swarmlet.rules.project_files import is_project_file, saved_files
 from swarmlet.rules.routes.router import CONFIG_DIRECTORY, is_router
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.util.gotemplate.functions import Functions
@@ -34,6 +34,7 @@ ROUTER_DIRECTORY = "router"
 _MOUNTS = Path("/proc/self/mounts")
 _DEFAULT_MODE = 0o444
 _TEMPLATE_DRIVER = "golang"
+_ORIGIN_SUFFIX = ".origin"
 
 
 @dataclass(frozen=True)
@@ -94,7 +95,7 @@ class TaskFiles:
             (directory / ROUTER_DIRECTORY).mkdir()
             (directory / ROUTER_DIRECTORY).chmod(0o755)
             files.append(TaskFile(directory / ROUTER_DIRECTORY, PurePosixPath(CONFIG_DIRECTORY)))
-        payloads = _Payloads(task, resources, address)
+        payloads, saved = _Payloads(task, resources, address), saved_files(spec)
         for number, (word, reference, target) in enumerate(_wanted(spec)):
             path = directory / str(number)
             if relative:
@@ -104,9 +105,14 @@ class TaskFiles:
                 path = self.on_disk / task.id / str(number)
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
             ids = _host_ids(reference.file, owner_ids or (0, 0), root_ids)
+            is_saved = word == "config" and reference.file.name in saved
+            if is_saved:
+                path = _in_own_folder(path, saved[reference.file.name], ids)
             try:
                 if reference.file.archive_part:
-                    _unpack(path, payloads.archive(reference.file.name), target, ids)
+                    origin = _unpack(path, payloads.archive(reference.file.name), target, ids)
+                    if not (relative or is_saved):
+                        path.with_suffix(_ORIGIN_SUFFIX).write_bytes(origin.SerializeToString())
                 else:
                     _write(path, payloads.data(word, reference), reference.file.mode, ids)
             except FileExistsError:
@@ -127,11 +133,16 @@ class TaskFiles:
         return None
 
     def copy_of(self, task: pb.Task, target: str) -> Path | None:
-        """The directory into which the archive for this target was unpacked; None if there is none."""
+        """The directory with the project's files for this target; None if there is none."""
+        path = self.path_of(task, target)
+        return path if path is not None and path.is_dir() else None
+
+    def path_of(self, task: pb.Task, target: str) -> Path | None:
+        """Where the project's file or folder for this target was put; None if the task has no such config."""
         directory = self.on_disk / task.id if self.on_disk is not None else self.directory_of(task.id)
         for number, (word, reference, _) in enumerate(_wanted(task.spec.container_spec)):
             if directory is not None and word == "config" and reference.file.name == target:
-                return directory / str(number) if (directory / str(number)).is_dir() else None
+                return directory / str(number)
         return None
 
     def remove(self, task_id: str) -> None:
@@ -172,6 +183,13 @@ class TaskFiles:
             "secrets and configs need a memory-backed directory: make /dev/shm a tmpfs that this user may "
             "write to, or set $XDG_RUNTIME_DIR to a directory in one"
         )
+
+
+def origin_of(copy: Path) -> pb.FolderRecord:
+    """What `unpack` has returned for that result of `copy_of`; empty if an older daemon has made it."""
+    with contextlib.suppress(FileNotFoundError):
+        return pb.FolderRecord.FromString(copy.with_suffix(_ORIGIN_SUFFIX).read_bytes())
+    return pb.FolderRecord()
 
 
 def secret_target(secret: pb.SecretReference) -> PurePosixPath:
@@ -306,11 +324,21 @@ def _host_ids(
     return root_ids[0] + _number(file.uid, owner_ids[0]), root_ids[1] + _number(file.gid, owner_ids[1])
 
 
-def _unpack(path: Path, data: bytes, target: PurePosixPath, ids: tuple[int, int] | None) -> None:
+def _in_own_folder(folder: Path, name: str, ids: tuple[int, int] | None) -> Path:
+    """Makes the folder that is laid into the volume of a single file, and returns the file's path."""
+    if name in ("", ".", "..") or "/" in name:
+        raise TaskRejected(f"invalid name {name!r} of a volume's file: it must not be a path")
+    folder.mkdir(mode=0o755)
+    if ids is not None:
+        os.chown(folder, *ids)
+    return folder / name
+
+
+def _unpack(path: Path, data: bytes, target: PurePosixPath, ids: tuple[int, int] | None) -> pb.FolderRecord:
     from swarmlet.runtime.project_files import unpack
 
     try:
-        unpack(data, path, ids)
+        return unpack(data, path, ids)
     except ValueError as error:
         raise TaskRejected(f"cannot unpack the config for {target}: {error}") from None
 

@@ -21,11 +21,14 @@ from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.backup_lab import running_site
 from tests.network.projects import Project, projects
 from tests.released import sources
+from tests.unit.compose.up.projects import commit, git
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 WITHOUT_FOLDERS = "0de3fd11"
 """The last release in which each task had its own copy of a writable folder."""
+WITHOUT_GIT = "216062fb"
+"""The last release that did not ask git, and in which each task had its own copy of a writable file."""
 QUICK = """
 x-quick: &quick
   image: base:1
@@ -140,6 +143,69 @@ class TestOnTwoHosts:
         lab.swarmlet("service", "restart", "shop_web")
         shop.check("4")
 
+    def test_a_fresh_clone_removes_what_git_dropped_but_no_other_file(self, project, tmp_path):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
+        files = {
+            ".gitignore": "pics\ndist\nuploads\n*.db",
+            "old": "",
+            "older": "",
+            "pics/1": "",
+            "dist/js": "",
+        }
+        local = {"uploads/test": "", "app.db": b"SQLite format 3\0"}
+        blog = project("blog", {"compose.yaml": text, **files, **local})
+        commit(blog.folder)
+        listing = "cd /app; busybox find * -type f | busybox sort"
+        assert "this computer's data: app.db, uploads/" in blog.up()
+        clone = tmp_path / "clone/blog"
+        git(tmp_path, "clone", blog.folder, clone)
+
+        git(clone, "rm", "older")
+        said = blog.up(folder=clone)
+        assert "removing 1 deployed file that this checkout lacks: older" in said
+        assert blog.inside("web", listing).split() == ["compose.yaml", "dist/js", "old", "pics/1"]
+        assert blog.claims() == {}
+
+        blog.down()
+        git(clone, "rm", "old")
+        assert "not known to have tracked them: dist/js, pics/1" in blog.up(folder=clone)
+        assert blog.inside("web", listing).split() == ["compose.yaml", "dist/js", "pics/1"]
+
+    def test_a_saved_file_is_kept_and_one_that_nobody_writes_spreads_and_fails_over(self, lab, project):
+        text = """
+services:
+  app: {<<: *quick, user: "7:8", volumes: ["./config.json:/app/config.json", "./code:/code:ro"]}
+  proxy: {<<: *quick, volumes: ["./nginx.conf:/nginx.conf"], deploy: {replicas: 2}}
+"""
+        files = {"compose.yaml": QUICK + text, "config.json": "5", "code": "1", "nginx.conf": "a"}
+        saver = project("saver", files)
+        assert "WARNING" not in saver.up()
+        assert saver.nodes("proxy") == ["manager1", "worker1"]
+        saver.up({"config.json": "6", "nginx.conf": "b"})
+        assert saver.inside("proxy.2", "cat /nginx.conf") == "b"
+        assert saver.inside("app", "cat /app/config.json; echo 7 >/app/config.json") == "6"
+
+        saver.up({"code": "2"})
+        lab.swarmlet("service", "restart", "saver_app")
+        lab.swarmlet("service", "rollback", "saver_app")
+        assert saver.inside("app", "cat /app/config.json") == "7"
+        (home,) = saver.nodes("app")
+        assert saver.claims() == {"saver_dir-config.json": home}
+        if home == "manager1":
+            lab.swarmlet("volume", "move", "saver_dir-config.json", "worker1", timeout=240)
+
+        lab.lab("kill", "worker1")
+        lab.until(lambda: saver.nodes("proxy") == ["manager1"] * 2, "both proxies", timeout=120)
+        assert "manager1" not in saver.nodes("app")
+        lab.mend()
+        lab.until(lambda: saver.nodes("app") == ["worker1"], "the task is back", timeout=120)
+        lab.swarmlet("volume", "move", "saver_dir-config.json", "manager1", timeout=240)
+
+        assert "a task has written there too: config.json" in saver.up({"config.json": "8"})
+        assert saver.inside("app", "cat /app/config.json; : >/app/config.json") == "7"
+        lab.swarmlet("service", "restart", "saver_app")
+        assert saver.inside("app", "cat /app/config.json") == "8"
+
     def test_a_service_that_never_wrote_fails_over_and_one_that_did_waits(self, lab, project):
         text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
         code = project("code", {"compose.yaml": text, "main.py": "1"})
@@ -236,10 +302,10 @@ services:
 
 
 @pytest.fixture
-async def old_lab(tmp_path, monkeypatch):
+async def old_lab(request, tmp_path, monkeypatch):
     """Two hosts whose daemons run the code in the folder `old`."""
     old, today = tmp_path / "old", cluster.program
-    sources.extract(WITHOUT_FOLDERS, old, "swarmlet")
+    sources.extract(request.param, old, "swarmlet")
     try:
         hosts.require()
         (tmp_path / "base.tar").write_bytes(root_file_system())
@@ -251,19 +317,16 @@ async def old_lab(tmp_path, monkeypatch):
         yield Commands(lab.layout.directory, host=lab.layout.nodes[0].host)
 
 
-def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_lab, tmp_path):
-    lab, old, program = old_lab, tmp_path / "old", [sys.executable, "-m", "swarmlet"]
-    shop = Project(lab, tmp_path / "shop", SHOP)
-    words = ("compose", "--project-directory", shop.folder, "up", "--pull", "never")
-    environment = {**os.environ, "SWARMLET_HOST": lab.host}
-    said = subprocess.run(
-        [*program, *words], cwd=old, env=environment, capture_output=True, text=True, check=True
-    )
-    assert "What a task writes there is lost" in said.stdout
-    shop.upload()
-    assert "to keep it, upgrade all managers" in shop.up()
-    assert shop.get("/uploads/upload0") == "upload0"
+def up_with_old_client(project):
+    words = ("compose", "--project-directory", project.folder, "up", "--pull", "never")
+    environment = {**os.environ, "SWARMLET_HOST": project.lab.host}
+    command, old = [sys.executable, "-m", "swarmlet", *words], project.folder.with_name("old")
+    return subprocess.run(
+        command, cwd=old, env=environment, capture_output=True, text=True, check=True
+    ).stdout
 
+
+def upgrade(lab):
     for node in Lab.load(lab.directory).layout.nodes:
         sources.restart_daemon(lab, node.name, None)
     lab.mend()
@@ -271,6 +334,38 @@ def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_l
     lab.until(
         lambda: {n.description.feature_level for n in lab.nodes("manager1")} == {FEATURE_LEVEL}, "new nodes"
     )
+
+
+@pytest.mark.parametrize("old_lab", [WITHOUT_GIT], indirect=True)
+def test_an_upgraded_project_keeps_its_saved_file_and_its_untracked_uploads(old_lab, tmp_path):
+    text = QUICK + 'services: {web: {<<: *quick, volumes: ["./site:/site", "./config:/config"]}}'
+    files = {"site/a": "", "site/b": "", "site/c": "", "site/uploads/1": "", ".gitignore": "uploads"}
+    notes = Project(old_lab, tmp_path / "notes", {"compose.yaml": text, "config": "5", **files})
+    commit(notes.folder)
+    up_with_old_client(notes)
+    shutil.rmtree(notes.folder / "site/uploads")
+    git(notes.folder, "rm", "site/c")
+    assert "to keep it, upgrade all managers" in notes.up()
+    notes.inside("web", "echo 7 >/config")
+
+    upgrade(old_lab)
+    git(notes.folder, "rm", "site/b")
+    notes.up()
+
+    found = notes.inside("web", "cat /config; busybox find /site/* -type f")
+    assert found.split() == ["7", "/site/a", "/site/uploads/1"]
+
+
+@pytest.mark.parametrize("old_lab", [WITHOUT_FOLDERS], indirect=True)
+def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_lab, tmp_path):
+    lab = old_lab
+    shop = Project(lab, tmp_path / "shop", SHOP)
+    assert "What a task writes there is lost" in up_with_old_client(shop)
+    shop.upload()
+    assert "to keep it, upgrade all managers" in shop.up()
+    assert shop.get("/uploads/upload0") == "upload0"
+
+    upgrade(lab)
     shop.upload()
 
     shop.up({"site/theme": "2"})

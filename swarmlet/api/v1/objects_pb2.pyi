@@ -1050,6 +1050,7 @@ class VolumeInventory(_message.Message):
     FOLDERS_FIELD_NUMBER: _builtins.int
     KEEPS_FOLDERS_FIELD_NUMBER: _builtins.int
     UNWRITTEN_FIELD_NUMBER: _builtins.int
+    REMOTE_FIELD_NUMBER: _builtins.int
     SHARED_MOUNTS_FIELD_NUMBER: _builtins.int
     LOCAL_MOUNTS_FIELD_NUMBER: _builtins.int
     EMPTY_FIELD_NUMBER: _builtins.int
@@ -1073,6 +1074,10 @@ class VolumeInventory(_message.Message):
     @_builtins.property
     def unwritten(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Volumes without a name to which their running tasks have not written."""
+
+    @_builtins.property
+    def remote(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The engine's other named volumes, such as those of NFS or a plugin. From feature level 6 on."""
 
     @_builtins.property
     def shared_mounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1100,6 +1105,7 @@ class VolumeInventory(_message.Message):
         folders: _abc.Iterable[Global___ProjectFolder] | None = ...,
         keeps_folders: _builtins.bool = ...,
         unwritten: _abc.Iterable[_builtins.str] | None = ...,
+        remote: _abc.Iterable[_builtins.str] | None = ...,
         shared_mounts: _abc.Iterable[_builtins.str] | None = ...,
         local_mounts: _abc.Iterable[_builtins.str] | None = ...,
         empty: _abc.Iterable[_builtins.str] | None = ...,
@@ -1107,7 +1113,7 @@ class VolumeInventory(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "remote", b"remote", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1146,14 +1152,28 @@ class ProjectFolder(_message.Message):
     IS_WRITTEN_FIELD_NUMBER: _builtins.int
     HAS_FILES_FIELD_NUMBER: _builtins.int
     CONFLICTS_FIELD_NUMBER: _builtins.int
+    CONFLICT_COUNT_FIELD_NUMBER: _builtins.int
+    UNRECORDED_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    KEPT_COUNT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_written: _builtins.bool
     """It has a file that is not as the project sent it, or the node cannot tell."""
     has_files: _builtins.bool
     """The project has sent more than empty folders."""
+    conflict_count: _builtins.int
+    kept_count: _builtins.int
     @_builtins.property
     def conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Some paths where the project's new version was held back, because a task has changed them too."""
+        """The first paths where the project's new version was held back, because the folder has another."""
+
+    @_builtins.property
+    def unrecorded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `conflicts` that the folder had before the project sent them, as far as its record says."""
+
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first paths that stay although the project no longer has them, since git did not track them."""
 
     def __init__(
         self,
@@ -1162,10 +1182,14 @@ class ProjectFolder(_message.Message):
         is_written: _builtins.bool = ...,
         has_files: _builtins.bool = ...,
         conflicts: _abc.Iterable[_builtins.str] | None = ...,
+        conflict_count: _builtins.int = ...,
+        unrecorded: _abc.Iterable[_builtins.str] | None = ...,
+        kept: _abc.Iterable[_builtins.str] | None = ...,
+        kept_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "has_files", b"has_files", "is_written", b"is_written", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "has_files", b"has_files", "is_written", b"is_written", "kept", b"kept", "kept_count", b"kept_count", "name", b"name", "unrecorded", b"unrecorded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1184,9 +1208,20 @@ class FolderRecord(_message.Message):
     GID_FIELD_NUMBER: _builtins.int
     HAS_FILES_FIELD_NUMBER: _builtins.int
     CONFLICTS_FIELD_NUMBER: _builtins.int
+    CONFLICT_COUNT_FIELD_NUMBER: _builtins.int
+    UNRECORDED_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    KEPT_COUNT_FIELD_NUMBER: _builtins.int
+    TRACKED_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
     uid: _builtins.int
     gid: _builtins.int
     has_files: _builtins.bool
+    conflict_count: _builtins.int
+    kept_count: _builtins.int
+    generation: _builtins.str
+    """See GENERATION_HEADER in rules/project_files.py."""
     @_builtins.property
     def laid(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1198,7 +1233,21 @@ class FolderRecord(_message.Message):
         """Digests of paths where containers have other mounts."""
 
     @_builtins.property
-    def conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """These five are as in ProjectFolder."""
+
+    @_builtins.property
+    def unrecorded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def tracked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Digests of the paths that git tracked."""
+
+    @_builtins.property
+    def left(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What was laid once, and is kept: the project may replace it, but not remove it."""
+
     def __init__(
         self,
         *,
@@ -1209,10 +1258,17 @@ class FolderRecord(_message.Message):
         gid: _builtins.int = ...,
         has_files: _builtins.bool = ...,
         conflicts: _abc.Iterable[_builtins.str] | None = ...,
+        conflict_count: _builtins.int = ...,
+        unrecorded: _abc.Iterable[_builtins.str] | None = ...,
+        kept: _abc.Iterable[_builtins.str] | None = ...,
+        kept_count: _builtins.int = ...,
+        tracked: _abc.Iterable[_builtins.str] | None = ...,
+        generation: _builtins.str = ...,
+        left: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "gid", b"gid", "has_files", b"has_files", "laid", b"laid", "mount_points", b"mount_points", "pending", b"pending", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "generation", b"generation", "gid", b"gid", "has_files", b"has_files", "kept", b"kept", "kept_count", b"kept_count", "laid", b"laid", "left", b"left", "mount_points", b"mount_points", "pending", b"pending", "tracked", b"tracked", "uid", b"uid", "unrecorded", b"unrecorded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

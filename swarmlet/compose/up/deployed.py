@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL
-from swarmlet.compose.up.folders import has_packed_files
-from swarmlet.rules.project_files import folder_names
+from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
+from swarmlet.compose.up.archive import read_archive
+from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, folder_names
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""
+
+_Parts = Sequence[pb.ConfigReference]
+"""The configs of one mount."""
 
 
 @dataclass(frozen=True)
@@ -27,6 +31,12 @@ class Deployed:
     obstacle: str = ""
     """Why writable folders cannot be volumes with the project's files yet; empty if they can."""
     pins_paths: bool = False
+    archives: Mapping[str, Callable[[], list[bytes]]] = field(default_factory=dict)
+    """For each of `sources`, what reads the archives that services have of it."""
+    file_obstacle: str = ""
+    """Like `obstacle`, for writable files."""
+    remote_volumes: Set[str] | None = frozenset()
+    """Those of NFS or plugins; None if a node may have a volume that it does not report."""
 
 
 def find_deployed(
@@ -41,10 +51,13 @@ def find_deployed(
     containers = [service.spec.task_template.container_spec for service in services]
     # By name: after a rollback, a service uses an earlier version than the listed one.
     source_of = {config.spec.name: config.spec.labels.get(SOURCE_LABEL) for config in configs}
-    references: dict[str, list[pb.ConfigReference]] = {}
-    for reference in (reference for container in containers for reference in container.configs):
-        if source := source_of.get(reference.config_name):
-            references.setdefault(source, []).append(reference)
+    mounted: dict[str, dict[tuple[int, str], list[pb.ConfigReference]]] = {}
+    for number, container in enumerate(containers):
+        for each in container.configs:
+            if source := source_of.get(each.config_name):
+                mounted.setdefault(source, {}).setdefault((number, each.file.name), []).append(each)
+    references = {source: list(each.values()) for source, each in mounted.items()}
+    read_config = cache(read_config)
     folders = {name: pb.ProjectFolder() for container in containers for name in folder_names(container)}
     for copy in (copy for node in nodes for copy in node.description.volumes.folders):
         folders.setdefault(copy.name, pb.ProjectFolder()).MergeFrom(copy)
@@ -56,23 +69,12 @@ def find_deployed(
         sources={source: partial(_has_files, each, read_config) for source, each in references.items()},
         folders=folders,
         unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
-        obstacle=_obstacle(nodes, feature_level),
+        obstacle=_obstacle(nodes, feature_level, PROJECT_FOLDERS_LEVEL),
+        archives={source: partial(_archives, each, read_config) for source, each in references.items()},
+        file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
+        remote_volumes=_remote_volumes(nodes),
         pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
     )
-
-
-def conflict_warnings(specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node]) -> Iterator[str]:
-    """Yields a warning for each folder in which the deployment has not updated all of the project's files."""
-    users = {name: spec.name for spec in specs for name in folder_names(spec.task_template.container_spec)}
-    for node in nodes:
-        superseded = {mark.name for mark in node.description.volumes.superseded}
-        for copy in node.description.volumes.folders:
-            if copy.conflicts and copy.name in users.keys() - superseded:
-                yield (
-                    f"NOT updated in volume {copy.name} on {node.description.hostname}, because a task has "
-                    f"written there too: {', '.join(copy.conflicts)}. For the project's version, remove the "
-                    f'file in a task, and run "swarmlet service restart {users[copy.name]}"'
-                )
 
 
 def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
@@ -81,18 +83,39 @@ def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
     return is_new and any(node.id == volume.node_id for node in nodes)
 
 
-def _has_files(references: Sequence[pb.ConfigReference], read_config: Callable[[str], bytes]) -> bool:
+def _has_files(mounts: Sequence[_Parts], read_config: Callable[[str], bytes]) -> bool:
     # Only an archive in one part can be an empty folder.
-    if any(each.file.archive_part != 1 for each in references):
+    if any(each.file.archive_part != 1 for parts in mounts for each in parts):
         return True
-    return any(has_packed_files(read_config(each.config_id)) for each in references)
+    archives = (read_archive(data, Path()) for data in _archives(mounts, read_config))
+    return any(archive is None or archive.has_files for archive in archives)
 
 
-def _obstacle(nodes: Sequence[pb.Node], feature_level: int) -> str:
+def _archives(mounts: Sequence[_Parts], read_config: Callable[[str], bytes]) -> list[bytes]:
+    ordered = (sorted(parts, key=lambda each: each.file.archive_part) for parts in mounts)
+    ids = dict.fromkeys(tuple(p.config_id for p in parts) for parts in ordered if parts[0].file.archive_part)
+    return [b"".join(map(read_config, each)) for each in ids]
+
+
+def _remote_volumes(nodes: Sequence[pb.Node]) -> set[str] | None:
+    engines = [node.description for node in nodes if node.description.engine.runtime == "docker"]
+    is_known = all(
+        each.feature_level >= SAVED_FILES_LEVEL
+        and each.volumes.is_complete
+        and len(each.volumes.remote) < REMOTE_VOLUMES_MAX
+        for each in engines
+    )
+    return {name for each in engines for name in each.volumes.remote} if is_known else None
+
+
+def _obstacle(nodes: Sequence[pb.Node], feature_level: int, needed: int) -> str:
     ready = [node.description for node in nodes if node.status.state == pb.NODE_STATE_READY]
     engines = [each for each in ready if each.engine.runtime == "docker"]
-    if feature_level < PROJECT_FOLDERS_LEVEL:
+    if feature_level < needed:
         return "upgrade all managers"
-    if unable := sorted(each.hostname for each in engines if not each.volumes.keeps_folders):
+    # A node that keeps folders has level 5 at least.
+    older = (each for each in engines if needed > max(each.feature_level, PROJECT_FOLDERS_LEVEL))
+    unable = sorted(each.hostname for each in (*older, *(e for e in engines if not e.volumes.keeps_folders)))
+    if unable:
         return f"{unable[0]} needs this version of Swarmlet, running as root"
     return "" if engines else "nodes need a Docker Engine"

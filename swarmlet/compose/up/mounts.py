@@ -1,11 +1,12 @@
 """Translates mounts: the project's files travel as configs, and what tasks write stays in volumes.
 
-`sources` decides which is which.
+`sources` decides which is which, and `contents` which files of a folder are sent.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 import stat
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
@@ -16,12 +17,21 @@ from swarmlet.api import pb
 from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
+from swarmlet.compose.up.archive import Archive, pack, read_member
+from swarmlet.compose.up.contents import Contents, listed
 from swarmlet.compose.up.deployed import SOURCE_LABEL, Deployed
 from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.sources import LOCAL, Kind, Mount, Sources, may_create, slug
-from swarmlet.rules.project_files import COPIES_LABEL, DATA_LABEL, FOLDER_LABEL, PART_BYTES, PROJECT_BYTES_MAX
+from swarmlet.rules.project_files import (
+    COPIES_LABEL,
+    DATA_LABEL,
+    FILE_LABEL,
+    FOLDER_LABEL,
+    PART_BYTES,
+    PROJECT_BYTES_MAX,
+)
 from swarmlet.rules.storage import is_data_path
 from swarmlet.rules.volumes import is_local
 from swarmlet.util.plurals import counted
@@ -30,17 +40,26 @@ from swarmlet.util.plurals import counted
 class Mounts:
     """Translates the mounts of services, and collects the volumes and configs that they then need."""
 
-    def __init__(self, application: Application, mounts: Mapping[str, Sequence[Mount]], deployed: Deployed):
+    def __init__(
+        self,
+        application: Application,
+        mounts: Mapping[str, Sequence[Mount]],
+        deployed: Deployed,
+        *,
+        removes_untracked: bool = False,
+    ):
         """`mounts` are those of all services: a folder is data or files for all of them."""
         self._project = application.project
         self._stack = application.origin.name
         self._directory = application.origin.directory
         self._services = {**application.inactive, **self._project.section("services")}
         self._deployed = deployed
+        self._removes_untracked = removes_untracked
         self._sources = Sources(application, mounts, deployed)
         self._relative = self._sources.relative
         self._data = {path for path, kind in self._sources.kinds.items() if kind is Kind.DATA}
         self._packed: dict[str, tuple[list[dict[str, Any]], list[folders.Entry]]] = {}
+        self._contents: dict[str, Contents] = {}
         self._packed_bytes = 0
         self._notes: dict[Path, str] = {}
         """On the credentials in each folder."""
@@ -49,6 +68,12 @@ class Mounts:
         self.configs: dict[str, Any] = {}
         self.lines: list[str] = []
         """For the user: what became of each mount."""
+        self.notices: dict[str, list[str]] = {}
+        """By service: the files that are removed, kept or not sent."""
+        self.databases: dict[str, set[str]] = {}
+        """By volume: the paths of the databases among the project's files."""
+        self.missing_volumes: dict[str, list[str]] = {}
+        """By service: the external volumes that no node has."""
 
     def translate(self, name: str, service: dict[str, Any]) -> None:
         """Gives the stack's service its `volumes`, and additional `configs`. Records errors."""
@@ -60,14 +85,17 @@ class Mounts:
                 if not self._sources.is_local(mount):
                     service["volumes"].append(mount)
                     result = self._unchanged(mount, pinned) + self._describe_uncovering(name, mount)
+                    self._note_missing(name, mount)
                 elif source in self._data:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
                     result = pinned + self._describe_data(source)
+                    self._note_committed(name, mount)
                 else:
                     references, result = self._files(name, mount)
                     service["configs"] += references
                     if self._sources.kinds[source] is Kind.FOLDER:
-                        service["volumes"].append(self._volume(mount, {FOLDER_LABEL: ""}))
+                        single = {FILE_LABEL: source.name} if source.is_file() else {}
+                        service["volumes"].append(self._volume(mount, {FOLDER_LABEL: "", **single}))
                     elif source in self._sources.chosen and source.is_dir() and not mount.get("read_only"):
                         service["labels"] = {**service.get("labels", {}), COPIES_LABEL: ""}
                     result += self._describe_writes(name, mount)
@@ -80,6 +108,32 @@ class Mounts:
                 if result.startswith(f"{pinned}volume "):
                     result += self._backup_note(name, mount)
                 self.lines.append(f"{name}: {shown and f'{shown} at '}{mount.get('target')}: {result}")
+
+    def _note_missing(self, service: str, mount: Mount) -> None:
+        key, remote = mount.get("source", ""), self._deployed.remote_volumes
+        declared = self._project.section("volumes").get(key, {}) if mount["type"] == "volume" else {}
+        name = declared.get("name") or key
+        if declared.get("external") and remote is not None and name not in {*self._deployed.volumes, *remote}:
+            self.missing_volumes.setdefault(service, []).append(name)
+
+    def _note_committed(self, service: str, mount: Mount) -> None:
+        """Notes the files that git tracks in a data folder: `git pull` would bring their changes."""
+        source = Path(mount["source"])
+        # What has a mount of its own is sent, or is named there.
+        inner = {path for path in self._sources.kinds if source in path.parents}
+        tracked = (path for path in self._sources.tracked_files(source) if path.is_file())
+        names = [str(p.relative_to(source)) for p in tracked if inner.isdisjoint({p, *p.parents})]
+        if names and not mount.get("read_only"):
+            example = next((name for name in names if not folders.is_database(source / name)), "")
+            target = PurePosixPath(mount.get("target", ""), example)
+            command = shlex.join(
+                ["swarmlet", "compose", "cp", f"{self._shown(mount)}/{example}", f"{service}:{target}"]
+            )
+            self.notices.setdefault(service, []).append(
+                f"{self._shown(mount)}: changes of {listed(names[:5], len(names))} are NOT sent, although "
+                "git tracks them: the folder is data"
+                + (f". To replace a file there: {command}" if example else "")
+            )
 
     def _backup_note(self, service: str, mount: Mount) -> str:
         declared, mounts = self._project.section("services"), self._sources.mounts
@@ -120,14 +174,16 @@ class Mounts:
                 line += self._backup_note(service, mount)
             if mount.get("read_only"):
                 return line
-            apart = f", but other nodes do not see it: list uploads below {EXTENSION}.data"
+            apart = ", but other nodes do not see it"
+            apart += "" if source.is_file() else f": list uploads below {EXTENSION}.data"
             return f"{line}. What a task writes there is kept{apart if has_replicas else ''}"
         if mount.get("read_only"):
             return ""
         line = ". What a task writes there is lost when it is replaced"
         if source in self._sources.chosen:
             return line
-        return f"{line}: to keep it, {self._deployed.obstacle if source.is_dir() else 'mount its folder'}"
+        obstacle = self._deployed.obstacle if source.is_dir() else self._deployed.file_obstacle
+        return f"{line}: to keep it, {obstacle}"
 
     def _describe_uncovering(self, service: str, mount: Mount) -> str:
         """What becomes of a volume without a name that lies in a mount of the project's files."""
@@ -171,6 +227,8 @@ class Mounts:
         name = declared.get("name") or f"{self._stack}_{source}"
         if not source:
             return f"{pinned}volume without a name"
+        if declared.get("external") and name in (self._deployed.remote_volumes or ()):
+            return f"external volume {name}"
         if declared.get("external") and name not in self._deployed.volumes:
             return f"external volume {name}, which no node reports: it is made empty if it is missing"
         driver = pb.Driver(name=declared.get("driver"), options=declared.get("driver_opts"))
@@ -200,13 +258,19 @@ class Mounts:
             "gid": gid if gid.isdecimal() else str(own.st_gid),
         }
         common: dict[str, Any] = {"target": str(target), **(owner if is_private else {})}
-        common |= {"x-writable": True} if writers and not is_folder else {}
+        # A writable file is on the node's disk, from where it is copied into its volume.
+        is_writable = source.is_file() if is_folder else bool(writers)
+        common |= {"x-writable": True} if is_writable else {}
         count = sum(not stat.S_ISDIR(found.st_mode) for _, found in entries)
         line = f"{counted(count, 'file')}, sent with the service"
         if not source.exists():
             line = "an empty folder, since it does not exist here"
         if data := sorted(self._relative(path) for path in hidden - self._sources.covered(service, mount)):
             line += f", without the data in {', '.join(data)}"
+        if contents := self._contents.get(key):
+            line += contents.describe_untracked()
+            notices = (f"{self._shown(mount)}: {notice}" for notice in contents.notices())
+            self.notices.setdefault(service, []).extend(notices)
         return [{**part, **common} for part in parts], line + self._notes.get(source, "")
 
     def _check_source(self, source: Path, mount: Mount) -> None:
@@ -237,7 +301,10 @@ class Mounts:
         if is_setting or self._relative(source).startswith("~"):
             raise CannotSend(f"is in your home folder, not in the project: to send it to the nodes, {allow}")
         if not mount.get("read_only") and source.is_file() and folders.is_database(source):
-            raise CannotSend("is a database, whose changes would be lost: mount an empty folder for it")
+            raise CannotSend(
+                "is a database, and its latest changes would be lost with the log that SQLite keeps beside "
+                "it: mount a folder for it"
+            )
 
     def _without_secrets(self, entries: list[folders.Entry]) -> list[folders.Entry]:
         """Leaves out a folder's secret files, unless it is listed: configs are not kept in memory only."""
@@ -259,14 +326,22 @@ class Mounts:
     ) -> tuple[list[dict[str, Any]], list[folders.Entry]]:
         name = f"{self._stack}_file-{slug(key)}"
         try:
-            entries = self._without_secrets(folders.list_entries(source, hidden))
+            contents = None
+            if source.is_dir() or not source.exists():
+                deployed = self._deployed.archives.get(self._relative(source), list)()
+                contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
+            found = contents.list_entries() if contents else folders.list_entries(source, hidden)
+            entries = self._without_secrets(found)
             entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
             if self._sources.kinds[source] is Kind.FOLDER:
                 entries = folders.without_scratch(entries)
             mode, size = entries[0][1].st_mode, entries[0][1].st_size
             # A plain config can be inspected. But nodes keep it in memory, which may be mounted with noexec.
             is_plain = stat.S_ISREG(mode) and not mode & 0o111 and 0 < size <= PART_BYTES
-            data = source.read_bytes() if is_plain else folders.pack(entries)
+            if contents is not None:
+                data = self._pack_folder(source, contents, entries)
+            else:
+                data = source.read_bytes() if is_plain else pack(Archive({source: read_member(entries[0])}))
             self._packed_bytes += len(data)
             if self._packed_bytes > PROJECT_BYTES_MAX:
                 raise CannotSend(f"brings the project's files to more than {PROJECT_BYTES_MAX >> 20} MiB")
@@ -288,6 +363,13 @@ class Mounts:
             details = {"mode": mode & 0o777} if is_plain else {"x-archive-part": number}
             parts.append({"source": f"/{config}", **details})
         return parts, entries
+
+    def _pack_folder(self, source: Path, contents: Contents, entries: list[folders.Entry]) -> bytes:
+        volume = self._sources.volume_name(source)
+        is_blind = volume in self._deployed.folders and self._relative(source) not in self._deployed.sources
+        data = contents.pack(entries, is_blind=is_blind, removes_untracked=self._removes_untracked)
+        self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
+        return data
 
 
 def _is_pinned(service: Mapping[str, Any]) -> bool:

@@ -17,12 +17,17 @@ from swarmlet.compose.project import absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
 from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.git import Checkout, GitFailed, find_checkout
 from swarmlet.compose.up.names import object_name
 from swarmlet.compose.up.reader import Application
+from swarmlet.rules.project_files import PLACEHOLDERS
 
 LOCAL = "x-local"
 """Marks a bind mount whose source is on this computer, wherever that is."""
-_DATA_TARGET = re.compile(r"/var/lib/[^/]+|.*/(data|uploads|storage|logs?|backups?)|/var/log/.*")
+_DATA_TARGET = re.compile(r"/var/lib/[^/]+|/var/log/.*")
+_DATA_NAMES = frozenset({"data", "uploads", "storage", "log", "logs", "backup", "backups"})
+_UNTRACKED_DATA_NAMES = _DATA_NAMES | {"upload", "media", "attachments", "sessions"}
+"""A project may have such a folder of its own, so these count only where git can say that it has not."""
 
 Mount = Mapping[str, Any]
 
@@ -33,7 +38,7 @@ class Kind(Enum):
     DATA = "data"
     """A pinned volume, to which nothing is sent."""
     FOLDER = "folder"
-    """A volume over which the project's files are laid."""
+    """A volume over which the project's files are laid. For a file, the volume has only that."""
 
 
 class Sources:
@@ -48,6 +53,9 @@ class Sources:
         """Of all services, also with the subfolders that need a mount of their own."""
         paths = {Path(m["source"]) for listed in self.mounts.values() for m in listed if self.is_local(m)}
         self.chosen = self._read_choices(paths)
+        self.git_failures: dict[Path, str] = {}
+        """Why git cannot say what it tracks in a folder of a checkout."""
+        self._checkouts: dict[Path, Checkout | None] = {}
         self.kinds: dict[Path, Kind] = {}
         # Outer folders come first.
         for path in sorted(paths | self.chosen.keys()):
@@ -92,6 +100,37 @@ class Sources:
         folder = self._deployed.folders.get(self.volume_name(path))
         return folder is not None and folder.has_files and self.kinds[path] is Kind.FOLDER
 
+    def is_single_file(self, path: Path) -> bool:
+        return os.path.isfile(path)  # noqa: PTH113 - it may be unreadable
+
+    def checkout(self, folder: Path) -> Checkout | None:
+        """What git tracks in the folder; None without git."""
+        if folder not in self._checkouts:
+            try:
+                self._checkouts[folder] = find_checkout(folder, self._directory)
+            except (GitFailed, OSError) as error:
+                self._checkouts[folder], self.git_failures[folder] = None, str(error)
+        return self._checkouts[folder]
+
+    def tracked_files(self, folder: Path) -> list[Path]:
+        """Without those that only keep a folder in git."""
+        checkout = self.checkout(folder)
+        return sorted(path for path in checkout.files if path.name not in PLACEHOLDERS) if checkout else []
+
+    def is_data_name(self, folder: Path, name: str) -> bool:
+        """Whether programs store data under that name; `folder` is the mounted one."""
+        return name in (_UNTRACKED_DATA_NAMES if self.checkout(folder) else _DATA_NAMES)
+
+    def is_named_as_data(self, folder: Path) -> bool:
+        """Whether the folder is mounted where programs store data. The project's own folder never is."""
+        if self._directory.is_relative_to(folder):
+            return False
+        targets = (mount.get("target", "") for _, mount in self.uses(folder) if not mount.get("read_only"))
+        return folder.name == "uploads" or any(
+            _DATA_TARGET.fullmatch(target) or self.is_data_name(folder, PurePosixPath(target).name)
+            for target in targets
+        )
+
     def _read_choices(self, mounted: set[Path]) -> dict[Path, Kind]:
         project, chosen = self._application.project, dict[Path, Kind]()
         home = self._application.origin.variables.get("HOME", "~")
@@ -108,7 +147,7 @@ class Sources:
                     project.refuse(keys, f"{listed}, which no service mounts: give a path of the project")
                 elif chosen.setdefault(path, kind) is not kind:
                     project.refuse(keys, f"{listed}, which is listed below {chosen[path].value} too")
-                elif kind is Kind.DATA and os.path.isfile(path):  # noqa: PTH113 - it may be unreadable
+                elif kind is Kind.DATA and self.is_single_file(path):
                     project.refuse(keys, f"{listed}, which is a file: only a folder can be a volume")
         return chosen
 
@@ -123,6 +162,9 @@ class Sources:
         for service, mount, outer_kind in outer:
             if kind is Kind.FILES:
                 is_needed = path in self.chosen and outer_kind is not Kind.FILES
+            elif self.is_single_file(path):
+                # A mount of its own would keep a program from replacing the file in its folder.
+                is_needed = False
             elif outer_kind is Kind.DATA:
                 # A new volume would hide what the outer one has there.
                 is_needed = name in self._deployed.folders or (not own and name in self._deployed.volumes)
@@ -148,7 +190,8 @@ class Sources:
         writable = Kind.FILES if deployed.obstacle else Kind.FOLDER
         try:
             if path.exists() and not path.is_dir():
-                return Kind.FILES
+                is_kept = bool(targets) and (folder is not None or not deployed.file_obstacle)
+                return Kind.FOLDER if is_kept or (folder is not None and folder.is_written) else Kind.FILES
             if folder is not None:
                 return Kind.FOLDER if targets or has_writer or folder.is_written else Kind.FILES
             if name in deployed.volumes and not is_sent:
@@ -159,20 +202,21 @@ class Sources:
                 return writable
             if not path.exists():
                 return Kind.DATA if all(map(may_create, uses)) else Kind.FILES
-            return Kind.DATA if folders.is_empty(path) or self._is_local_data(path, targets) else writable
+            return Kind.DATA if folders.is_empty(path) or self._is_local_data(path) else writable
         except OSError:
             # As with the folder of a database server, which only its own user may read.
             return Kind.DATA if targets and not os.access(path, os.R_OK | os.X_OK) else Kind.FILES
 
-    def _is_local_data(self, path: Path, targets: Sequence[str]) -> bool:
-        """Whether the folder plainly has what a program has stored on this computer. Raises OSError.
+    def _is_local_data(self, path: Path) -> bool:
+        """Whether a new folder has what a program has stored on this computer. Raises OSError.
 
-        Neither its target nor the owners of its files decide alone, unless it could not be kept otherwise.
+        Owners say nothing: on a Mac, and for root, all that containers write belongs to the user.
         """
-        signs = any(map(_DATA_TARGET.fullmatch, targets)), folders.has_other_owners(path, self._directory)
-        if folders.is_server_data(path) or all(signs):
+        if folders.is_server_data(path):
             return True
-        return any(signs) and bool(self._deployed.obstacle or not folders.is_sendable(path))
+        if self.tracked_files(path):
+            return False
+        return self.is_named_as_data(path) or folders.has_only_databases(path)
 
 
 def may_create(mount: Mount) -> bool:

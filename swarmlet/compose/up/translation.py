@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_job
 from swarmlet.compose.build import service_contexts
 from swarmlet.compose.convert import (
@@ -45,16 +46,39 @@ class Translation:
     """What became of each mount, a line each."""
     ignored: Sequence[str]
     """The keys that have no meaning on several hosts."""
+    notices: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """By service: the files that are removed, kept or not sent. To be shown before every deployment."""
+    databases: Mapping[str, Set[str]] = field(default_factory=dict)
+    """By volume: the paths of the databases among the project's files."""
+    missing_volumes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """By service: the external volumes that no node has."""
+
+    def notices_of(self, keys: Iterable[str]) -> list[str]:
+        """Those of these services, each once."""
+        return list(dict.fromkeys(line for key in keys for line in self.notices.get(key, ())))
+
+    def check_volumes(self, keys: Iterable[str]) -> None:
+        """Raises FailedPrecondition if one of these services lacks an external volume."""
+        if missing := sorted({name for key in keys for name in self.missing_volumes.get(key, ())}):
+            raise FailedPrecondition(
+                f"external volume {', '.join(missing)} not found on any node. Bring its data with "
+                f'"swarmlet volume import", or run "docker volume create {missing[0]}" on a node for an '
+                "empty one. Nothing was changed"
+            )
 
 
-def translate(application: Application, deployed: Deployed) -> Translation:
+def translate(
+    application: Application, deployed: Deployed, *, removes_untracked: bool = False
+) -> Translation:
     """Translates a Compose application to a stack. Raises ComposeError with all errors of the project."""
     name = application.origin.name
     project = replace(application.project, stack=name)
     services = project.section("services")
     ignored = check_support(project)
     declared = dict(project.section("volumes"))
-    mounts = Mounts(application, _mounts(application, project, declared), deployed)
+    mounts = Mounts(
+        application, _mounts(application, project, declared), deployed, removes_untracked=removes_untracked
+    )
     every = {**application.inactive, **services}
     completing = awaited_to_complete(every)
     rewritten = {}
@@ -89,7 +113,10 @@ def translate(application: Application, deployed: Deployed) -> Translation:
             if policy and policy not in _NOT_LOOKED_UP_AGAIN
         },
     )
-    return Translation(stack, mounts.lines, sorted({*ignored, *project.findings.ignored}))
+    ignored_keys = sorted({*ignored, *project.findings.ignored})
+    return Translation(
+        stack, mounts.lines, ignored_keys, mounts.notices, mounts.databases, mounts.missing_volumes
+    )
 
 
 def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> Stack:

@@ -11,6 +11,7 @@ from swarmlet.api.features import (
     DEFERRED_DATA_LEVEL,
     IPV6_PORTS_LEVEL,
     PROJECT_FOLDERS_LEVEL,
+    SAVED_FILES_LEVEL,
     require_feature,
 )
 from swarmlet.api.field_marks import require_features
@@ -48,7 +49,7 @@ from swarmlet.control.validation.service_spec import (
 from swarmlet.rules.constraints import constraint_warnings
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
-from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.project_files import folder_names, saved_files
 from swarmlet.rules.revision import (
     is_held_back,
     is_rotation,
@@ -417,6 +418,8 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
         raise FailedPrecondition(refusal)
     if folder_names(spec.task_template.container_spec):
         require_feature("a writable folder of a project", PROJECT_FOLDERS_LEVEL, view.feature_level)
+    if saved_files(spec.task_template.container_spec):
+        require_feature("keeping a writable file of a project", SAVED_FILES_LEVEL, view.feature_level)
     backups.check_service(view, spec)
 
 

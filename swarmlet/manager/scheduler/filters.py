@@ -19,6 +19,7 @@ from swarmlet.api.features import (
     NETWORK_OPTIONS_LEVEL,
     PROJECT_FILES_LEVEL,
     PROJECT_FOLDERS_LEVEL,
+    SAVED_FILES_LEVEL,
     SECRET_VARIABLES_LEVEL,
 )
 from swarmlet.api.pushed_images import is_pushed, stores_images
@@ -27,7 +28,7 @@ from swarmlet.manager.scheduler.generic import wanted_by
 from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
 from swarmlet.rules.constraints import Constraint, parse_constraints
 from swarmlet.rules.departure import describe_departure
-from swarmlet.rules.project_files import has_project_files, is_folder
+from swarmlet.rules.project_files import has_project_files, is_folder, saved_files
 from swarmlet.rules.routes.router import is_router, why_no_routes
 from swarmlet.rules.secret_variables import has_secret_variables
 from swarmlet.rules.volumes import local_mounts
@@ -106,6 +107,7 @@ def _network_configuration(task: pb.Task) -> Check | None:
     level = max(level, NETWORK_OPTIONS_LEVEL if templates else 0)
     has_folders = any(map(is_folder, task.spec.container_spec.mounts))
     level = max(level, PROJECT_FOLDERS_LEVEL if has_folders else 0)
+    level = max(level, SAVED_FILES_LEVEL if has_folders and saved_files(task.spec.container_spec) else 0)
 
     def check(account: NodeInfo) -> Collection[str]:
         description = account.node.description

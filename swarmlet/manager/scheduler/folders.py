@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.manager.orchestrator.tasks import age_order, takes_tasks
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import folder_names, writable_copies
+from swarmlet.rules.project_files import folder_names, saved_files, writable_configs, writable_copies
 from swarmlet.rules.volumes import local_mounts
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import has_replicas, written_copies
@@ -73,8 +73,10 @@ def takes_over_data(view: Tables, task: pb.Task, old: pb.Task, node_id: str) -> 
 def _inherits_task_files(task: pb.Task, old: pb.Task) -> bool:
     """Whether the task has a volume where the old one had a directory of its own, as below feature level 5.
 
-    The old task's node passes what was written there on to the volume.
+    So it is with a single file below level 6. The old task's node passes what was written on to the volume.
     """
+    if saved_files(task.spec.container_spec).keys() & writable_configs(old.spec.container_spec):
+        return True
     before = {mount.target for mount in local_mounts(old.spec)}
     after = {mount.target for mount in local_mounts(task.spec)}
     directories = tuple(f"{target}/" for target in writable_copies(old.spec.container_spec))

@@ -477,7 +477,8 @@ class DockerController(Controller):
         )
         config = on_networks(config, endpoints)
         await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
-        config["HostConfig"]["Mounts"] = with_inherited(config["HostConfig"]["Mounts"], self._task)
+        mounts = with_inherited(config["HostConfig"]["Mounts"], self._task)
+        config["HostConfig"]["Mounts"] = await self._runtime.folders.with_saved_files(self._task, mounts)
         if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
             config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
         if api_version < (1, 42):

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.project_files import FILE_LABEL, FOLDER_LABEL
 from swarmlet.store.volumes import is_unwritten
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.test_volume_claims import a_host, a_user, change, claims, node, places, start, why
@@ -137,6 +137,15 @@ def test_start_first_update_overlaps_only_while_the_folder_has_no_data(cluster, 
     cluster.run(60, until=lambda: "web:2" in cluster.images())
 
     assert len(cluster.images()) == (1 if is_written else 2)
+
+
+def test_nodes_of_level_5_get_no_task_with_a_single_file_of_a_volume(cluster):
+    service = a_sharer()
+    service.spec.task_template.container_spec.mounts[0].volume_options.labels[FILE_LABEL] = "config.json"
+
+    start(cluster, service)
+
+    assert "a newer version of Swarmlet" in why(cluster, "web")
 
 
 def test_older_nodes_get_no_task_with_a_folder(cluster):

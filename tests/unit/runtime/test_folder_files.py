@@ -7,8 +7,9 @@ from pathlib import PurePosixPath
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.runtime import folder_copies, folder_files
-from swarmlet.runtime.folder_files import RECORD, Folder
+from swarmlet.runtime.folder_files import RECORD, Folder, path_key
 from tests.unit.compose.up.projects import write
 
 
@@ -18,10 +19,10 @@ class Volume:
         self.data.mkdir(parents=True)
         self.folder = Folder(self.data)
 
-    def lay(self, files, mount_points=()):
+    def lay(self, files, mount_points=(), **more):
         shutil.rmtree(self.project, ignore_errors=True)
         write(self.project, {"./": "", **files})
-        self.folder.lay(self.project, mount_points)
+        self.folder.lay(self.project, mount_points, **more)
 
     def files(self):
         found = (path for path in self.data.rglob("*") if path.is_file() and path.name != RECORD)
@@ -86,6 +87,65 @@ def test_a_file_that_both_changed_keeps_the_task_s_version_until_that_is_removed
     volume.lay(laptop)
 
     assert volume.files()["users"] == "laptop"
+
+
+def test_another_generation_removes_only_what_git_tracked(volume):
+    first = pb.FolderRecord(tracked=[path_key("/code"), path_key("/old")])
+    volume.lay({"code": "1", "old": "1", "uploads/a": "a", "dist/js": "1"}, origin=first)
+    later = pb.FolderRecord(generation="2")
+
+    volume.lay({"code": "2"}, origin=later)
+    volume.lay({"code": "2"}, ["/another-task"], origin=later)
+
+    assert volume.files() == {"code": "2", "uploads/a": "a", "dist/js": "1"}
+    assert (volume.report().kept, volume.report().is_written) == (["dist/js", "uploads/a"], True)
+    volume.lay({"code": "3", "dist/js": "2"}, origin=later)
+    assert volume.files() == {"code": "3", "uploads/a": "a", "dist/js": "2"}
+    assert not volume.report().kept
+
+
+def test_a_folder_that_a_task_has_replaced_by_a_link_is_named(volume):
+    volume.lay({"theme/a.css": "1"})
+    (volume.data / "theme").rename(volume.data / "theme-1")
+    (volume.data / "theme").symlink_to("theme-1")
+
+    volume.lay({"theme/a.css": "2"})
+
+    assert volume.report().conflicts == ["theme"]
+    (volume.data / "theme").unlink()
+    volume.lay({"theme/a.css": "2"})
+    assert volume.files()["theme/a.css"] == "2"
+
+
+def test_stale_files_are_counted_and_named_when_a_directory_has_replaced_the_record(volume):
+    names = [f"{number:02}" for number in range(folder_files.CONFLICTS_MAX + 3)]
+    volume.lay(dict.fromkeys(names, "1"))
+    (volume.data / RECORD).unlink()
+    write(volume.data, {f"{RECORD}/inner": "a task's"})
+
+    volume.lay(dict.fromkeys(names, "2"))
+
+    report = volume.report()
+    assert list(report.conflicts) == list(report.unrecorded) == names[:-3]
+    assert report.conflict_count == len(names)
+    assert "a task's" in volume.files().values()
+
+
+def test_a_mounted_file_stays_the_one_that_running_tasks_write_to(volume):
+    volume.lay({"config": "the first version"}, mounted_file="config")
+    with (volume.data / "config").open("r+") as mounted:
+        volume.lay({"config": "second"}, mounted_file="config")
+        assert not volume.report().is_written
+        assert mounted.read() == "second"
+        mounted.write(", saved")
+
+    volume.lay({"config": "third"}, mounted_file="config")
+
+    assert volume.files() == {"config": "second, saved"}
+    assert volume.report().conflicts == ["config"]
+    (volume.data / "config").write_text("")
+    volume.lay({"config": "third"}, mounted_file="config")
+    assert volume.files() == {"config": "third"}
 
 
 def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):

@@ -23,7 +23,7 @@ from swarmlet.cli.commands.compose.up import Swarm, news, read_swarm, with_only
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter
+from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.up.names import object_name, service_name
@@ -52,21 +52,25 @@ def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
         _warn(edits.kinds)
 
 
-def bring_files(client: Client, services: Sequence[pb.Service], starting: Sequence[pb.ServiceSpec]) -> bool:
+def bring_files(
+    client: Client, services: Sequence[pb.Service], starting: Sequence[pb.ServiceSpec]
+) -> Translation | None:
     """Gives the specs in `starting` their edited files, and warns of all other edits of the services.
 
-    Returns whether any has got files. A service whose image, variables or settings differ too keeps its
-    files, as the new ones may need those.
+    Returns the translation if any has got files. A service whose image, variables or settings differ too
+    keeps its files, as the new ones may need those.
     """
     edits = _compare(client, services)
     if edits is None:
-        return False
+        return None
     specs = {spec.name: spec for spec in starting}
     edited = [c for c in edits.plan.services if c.spec.name in specs and edits.kinds.get(c.key) == [_FILES]]
     keys = {change.key for change in edited}
     _warn({key: kinds for key, kinds in edits.kinds.items() if key not in keys})
+    unchanged = {c.key for c in edits.plan.services if c.spec.name in specs and c.key not in edits.kinds}
+    warn(map(one_line, edits.translation.notices_of(sorted(keys | unchanged))))
     if not edited:
-        return False
+        return None
     for line in news(replace(edits.plan, services=edited), edits.translation.mounts):
         click.echo(one_line(line))
     used = {key for change in edited for key in versions_of(change.spec)}
@@ -78,7 +82,7 @@ def bring_files(client: Client, services: Sequence[pb.Service], starting: Sequen
         for field in ("configs", "secrets"):
             container.ClearField(field)
             getattr(container, field).extend(getattr(new, field))
-    return True
+    return edits.translation
 
 
 def translate_with(

@@ -63,6 +63,9 @@ def compose(**_: Any) -> None:
 @pull_flag
 @quiet_flag
 @BoolFlag.option("--remove-orphans", help="Remove services that the files no longer have")
+@BoolFlag.option(
+    "--remove-untracked", help="Remove deployed files that git did not track and that are not here"
+)
 @click.option("--scale", multiple=True, metavar="SERVICE=NUM", help="Override the replicas of the files")
 @BoolFlag.option(
     "--wait", hidden=True, help="Accepted as in Compose: the command waits unless --detach is given"

@@ -18,6 +18,7 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.edits import bring_files, warn_of_edits
+from swarmlet.cli.commands.compose.up import warn_of_stale_files
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.commands.stack.remove import remove_services, remove_stacks
 from swarmlet.cli.errors import CliError, fail_with, failures_of
@@ -65,10 +66,12 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
             mode.replicas, mode.stopped_replicas = 0, mode.replicas
         specs.append(spec)
     _check_timeout(given, services)
-    has_new_files = verb != "stop" and bring_files(client, services, starting)
+    brought = bring_files(client, services, starting) if verb != "stop" else None
     plan, state = result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop"))
     # With new files it is a deployment, which "compose rollback" undoes.
-    carry_out(client, replace(plan, is_deployment=has_new_files), state, given)
+    carry_out(client, replace(plan, is_deployment=brought is not None), state, given)
+    if brought is not None:
+        warn_of_stale_files(client, starting, brought)
     fail_with(left)
 
 

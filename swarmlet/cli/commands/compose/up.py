@@ -21,9 +21,10 @@ from swarmlet.cli.output.tasks import ingress_ports
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.compose.convert import Stack
-from swarmlet.compose.up.deployed import Deployed, conflict_warnings, find_deployed
+from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.translation import translate, with_builds
+from swarmlet.compose.up.stale_files import stale_file_warnings
+from swarmlet.compose.up.translation import Translation, translate, with_builds
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import versions_of
@@ -56,11 +57,12 @@ def deploy_project(
             selected[key]["deploy"] = {**selected[key].get("deploy", {}), "replicas": int(count)}
         client = options.connect()
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
-        translation = translate(application, deployed)
+        translation = translate(application, deployed, removes_untracked=given["remove_untracked"])
     finally:
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and given["no_deps"] else stack
+    translation.check_volumes(stack.services)
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
@@ -79,10 +81,16 @@ def deploy_project(
     plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
-    for line in news(plan, translation.mounts, deployed.obstacle, is_complete=given["dry_run"]):
+    obstacle = deployed.obstacle or deployed.file_obstacle
+    for line in news(plan, translation.mounts, obstacle, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
+    warn(map(one_line, translation.notices_of(stack.services)))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
-    warn(map(one_line, conflict_warnings(list(stack.services.values()), client.find(pb.Node))))
+    warn_of_stale_files(client, list(stack.services.values()), translation)
+
+
+def warn_of_stale_files(client: Client, specs: Sequence[pb.ServiceSpec], translation: Translation) -> None:
+    warn(map(one_line, stale_file_warnings(specs, client.find(pb.Node), translation.databases)))
 
 
 class Swarm(NamedTuple):

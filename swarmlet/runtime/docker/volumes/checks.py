@@ -6,6 +6,7 @@ The engine creates a missing volume with a container, but uses an existing one w
 from __future__ import annotations
 
 import asyncio
+import posixpath
 import re
 from collections.abc import Iterable, Mapping
 
@@ -68,10 +69,19 @@ async def other_writer(engine: Engine, task: pb.Task) -> str:
     for volume in written_names(task):
         for container in await engine.call(APIClient.containers, filters={"volume": volume}):
             name = str((container.get("Labels") or {}).get(TASK_NAME_LABEL, ""))
-            writes = any(mount.get("Name") == volume and mount.get("RW") for mount in container["Mounts"])
-            if writes and replica.fullmatch(name):
+            if may_write(container, volume) and replica.fullmatch(name):
                 return name
     return ""
+
+
+def may_write(container: Json, name: str) -> bool:
+    """Whether the container has mounted the volume, or a single file of it, for writing."""
+    mounts = container["Mounts"]
+    directories = {mount["Source"] for mount in mounts if mount.get("Name") == name and mount.get("Source")}
+    writable = (mount for mount in mounts if mount.get("RW"))
+    return any(
+        m.get("Name") == name or posixpath.dirname(m.get("Source", "")) in directories for m in writable
+    )
 
 
 async def _remove(engine: Engine, name: str) -> bool:

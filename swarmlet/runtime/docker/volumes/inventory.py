@@ -19,7 +19,7 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import CONFIG_ONLY_DRIVER
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.project_files import FOLDER_LABEL, REMOTE_VOLUMES_MAX
 from swarmlet.rules.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.volumes.mount_table import read_mounts
@@ -157,6 +157,8 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
         if mark is not None:
             inventory.superseded.append(mark)
     inventory.is_complete = True
+    named = {volume["Name"] for volume in volumes if not ANONYMOUS.fullmatch(volume["Name"])}
+    inventory.remote.extend(sorted(named.difference(inventory.names))[:REMOTE_VOLUMES_MAX])
     return inventory
 
 

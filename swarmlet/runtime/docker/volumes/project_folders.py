@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import posixpath
+import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -20,20 +21,30 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.rules.project_files import DATA_LABEL, is_folder, writable_copies
+from swarmlet.rules.project_files import (
+    DATA_LABEL,
+    FILE_LABEL,
+    FOLDER_LABEL,
+    is_folder,
+    saved_files,
+    writable_configs,
+    writable_copies,
+)
 from swarmlet.rules.volumes import local_mounts
 from swarmlet.runtime import folder_copies
-from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.info import Confinement
 from swarmlet.runtime.docker.users import user_ids
 from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
 from swarmlet.runtime.docker.volumes.volume_files import has_entries
-from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.runtime.task_files import TaskFiles, origin_of
 from swarmlet.util.task_set import run_to_completion
 
 _REPORT_SECONDS = 10.0
 _CLOCK_SLACK_NS = 60 * 10**9
 _DEPLOYED_MAX = 10_000
+_FILE_VOLUMES = PurePosixPath("/.swarmlet")
+"""Where a container has the volumes of its single files."""
 
 _log = structlog.get_logger(__name__)
 
@@ -49,6 +60,8 @@ class _User(NamedTuple):
     mount_points: frozenset[str]
     owner: tuple[int, int] | None
     """On this host; None if the task only reads, or is root."""
+    mounted_file: str
+    """Empty if the task mounts the whole folder."""
 
 
 class ProjectFolders:
@@ -90,6 +103,26 @@ class ProjectFolders:
             for directory in filter(None, (_directories(container).get(mount.source) for mount in mounts)):
                 await asyncio.to_thread(self._inventory.folder(directory).give_to, *owner)
 
+    async def with_saved_files(self, task: pb.Task, mounts: list[Json]) -> list[Json]:
+        """A new container's mounts, with a bind mount for each single file of a volume. Raises like `give`.
+
+        Engines before 26 cannot mount a part of a volume. The volume is mounted too, so that the engine
+        knows it to be in use. That is read-only: a link in place of the file would lead to the host's files.
+        """
+        saved = saved_files(task.spec.container_spec)
+        result = [mount for mount in mounts if mount["Target"] not in saved]
+        holders = {}
+        for mount in (mount for mount in mounts if mount["Target"] in saved):
+            name, target = mount["Source"], mount["Target"]
+            volume = await self._engine.call(APIClient.create_volume, name, labels={FOLDER_LABEL: ""})
+            file = Path(volume["Mountpoint"], saved[target])
+            async with self._lock:
+                await run_to_completion(asyncio.to_thread(self._provide, task, target, file))
+            is_read_only = bool(mount.get("ReadOnly"))
+            result.append({"Type": "bind", "Source": str(file), "Target": target, "ReadOnly": is_read_only})
+            holders[name] = {**mount, "Target": str(_FILE_VOLUMES / name), "ReadOnly": True}
+        return [*result, *holders.values()]
+
     async def start(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Prepares the folders of a task that starts, or has run before the daemon. Raises like `give`."""
         directories = _directories(container) if task.spec.container_spec.mounts else {}
@@ -115,6 +148,7 @@ class ProjectFolders:
                     directories[mount.source],
                     frozenset(_mount_points(container, mount.target)),
                     None if mount.read_only else owner,
+                    mount.volume_options.labels.get(FILE_LABEL, ""),
                 )
             if not container["State"]["Running"]:
                 await run_to_completion(asyncio.to_thread(self._fill, mounts, directories, kept))
@@ -122,7 +156,7 @@ class ProjectFolders:
 
     async def release(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Keeps and reports what the ended task has written. Call it before the task's files are removed."""
-        if writable_copies(task.spec.container_spec):
+        if writable_configs(task.spec.container_spec):
             if not container:
                 # A task that has ended while no daemon ran.
                 with suppress(SwarmletError):
@@ -167,12 +201,24 @@ class ProjectFolders:
             except OSError as error:
                 _log.warning("cannot restore the files of a folder", volume=name, error=str(error))
 
+    def _provide(self, task: pb.Task, target: str, file: Path) -> None:
+        """Fills a new volume, since the engine creates no container whose file is missing."""
+        files = self._files.copy_of(task, target)
+        if files is not None and not file.exists():
+            self._inventory.folder(file.parent).lay(files, (), mounted_file=file.name)
+        if not stat.S_ISREG(file.lstat().st_mode):
+            raise OSError(f"{file} is no regular file, and cannot be mounted at {target}: remove it")
+
     def _fill(self, mounts: list[pb.Mount], directories: Mapping[str, Path], kept: Path | None) -> None:
         for mount in filter(is_folder, mounts):
             self._lay(mount.source)
         # Inner mounts first: they take their part of what outer ones have, and of what was kept.
         for mount in sorted(mounts, key=lambda mount: mount.target, reverse=True):
             folder, target = self._inventory.folder(directories[mount.source]), PurePosixPath(mount.target)
+            if name := mount.volume_options.labels.get(FILE_LABEL):
+                if kept is not None and not mount.read_only:
+                    folder_copies.hand_over_file(kept, mount.target, folder, name)
+                continue
             is_of_project = is_folder(mount) or DATA_LABEL in mount.volume_options.labels
             for outer in filter(is_folder, mounts) if is_of_project else ():
                 if PurePosixPath(outer.target) in target.parents and outer.source != mount.source:
@@ -185,8 +231,10 @@ class ProjectFolders:
         users = sorted(self._users[name].values(), reverse=True)
         owner = next(filter(None, (user.owner for user in users)), None)
         mount_points = {path for user in users for path in user.mount_points}
-        if users[0].files is not None:
-            self._inventory.folder(users[0].directory).lay(users[0].files, mount_points, owner)
+        newest = users[0]
+        if newest.files is not None:
+            folder = self._inventory.folder(newest.directory)
+            folder.lay(newest.files, mount_points, owner, origin_of(newest.files), newest.mounted_file)
 
     def _keep_copies(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         created, kept = deepcopy(task.running_since), self._kept(task)
@@ -196,6 +244,12 @@ class ProjectFolders:
         for target in writable_copies(task.spec.container_spec) if created.seconds else ():
             if (copy := self._files.copy_of(task, target)) is not None and kept is not None:
                 folder_copies.keep(copy, target, kept, unpacked_ns, set(_mount_points(container, target)))
+        # A task that could not start must not displace what the last one has saved.
+        has_run = container.get("State", {}).get("Status") != "created"
+        for target in writable_configs(task.spec.container_spec) if has_run and not task.one_off else ():
+            path = self._files.path_of(task, target)
+            if path is not None and path.is_file() and kept is not None and created.seconds:
+                folder_copies.keep_file(path, target, kept, created.ToNanoseconds())
 
     def _kept(self, task: pb.Task) -> Path | None:
         return self._files.on_disk and self._files.on_disk.with_name("kept") / task.service_name

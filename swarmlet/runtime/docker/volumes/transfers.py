@@ -24,6 +24,7 @@ from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.volumes import volume_files
+from swarmlet.runtime.docker.volumes.checks import may_write
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL
@@ -265,8 +266,7 @@ class Transfers:
         return [
             container
             for container in await self._containers(name)
-            if container["State"] not in _ENDED
-            and any(mount.get("Name") == name and mount.get("RW") for mount in container["Mounts"])
+            if container["State"] not in _ENDED and may_write(container, name)
         ]
 
 

@@ -1,5 +1,6 @@
 """Compose projects in a temporary folder."""
 
+import subprocess
 from textwrap import dedent
 
 from swarmlet.compose.limits import read_file
@@ -18,16 +19,30 @@ def write(folder, files):
             path.write_bytes(content if isinstance(content, bytes) else dedent(content).encode())
 
 
+def git(folder, *words):
+    settings = ("-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgSign=false")
+    subprocess.run(["git", *settings, "-C", folder, *words], check=True, capture_output=True)
+
+
+def commit(folder, files=None):
+    """Commits all that is not ignored; the first call makes the repository."""
+    write(folder, files or {})
+    git(folder, "init")
+    git(folder, "add", "--all")
+    git(folder, "commit", "--allow-empty", "--message", "change")
+
+
 def an_application(folder, *, variables=None, selected=(), **options):
     return read_application(
         discover(Options(**options), variables or {}, folder, read_file), read_file, selected
     )
 
 
-def translated(folder, text, files=None, *, deployed=None, **given):
+def translated(folder, text, files=None, *, deployed=None, removes_untracked=False, **given):
     """The project "shop", whose compose.yaml is `text`."""
     write(folder, {"compose.yaml": text, **(files or {})})
-    return translate(an_application(folder, project_name="shop", **given), deployed or Deployed())
+    application = an_application(folder, project_name="shop", **given)
+    return translate(application, deployed or Deployed(), removes_untracked=removes_untracked)
 
 
 def web(folder, keys, files=None, **given):

@@ -29,6 +29,7 @@ def deployed_by(translation):
     """A swarm that runs the translation."""
     stack, node = translation.stack, a_node("a")
     node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", True
+    node.description.feature_level, node.description.volumes.is_complete = FEATURE_LEVEL, True
     services = [pb.Service(spec=spec) for spec in stack.services.values()]
     for reference in (r for each in services for r in each.spec.task_template.container_spec.configs):
         reference.config_id = reference.config_name
@@ -120,11 +121,11 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
         ("./d:/d", {}, {}, "pinned volume shop_dir-d, new and empty"),
         ("./d:/d", {"d/.gitkeep": "", "d/sub/": ""}, {}, "pinned volume shop_dir-d, new and empty"),
         ("./d:/d", {"d/PG_VERSION": "17"}, {}, "new and empty. What the folder has here is NOT sent"),
-        ("./d:/app/uploads", {"d/a.png": ""}, {}, "1 file, sent with the service, into volume"),
+        ("./d:/app/uploads", {"d/a.png": ""}, {}, "What the folder has here is NOT sent"),
         ("./d:/data", {"d/x/a": b"SQLite format 3\0"}, {}, "What the folder has here is NOT sent"),
         (
             "./d:/app",
-            {"d/x/a": b"SQLite format 3\0", "d/x/a-wal": ""},
+            {"d/x/a": b"SQLite format 3\0", "d/x/a-wal": "", "d/code": ""},
             {},
             "1 file, sent with the service, into",
         ),
@@ -149,12 +150,26 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
         ("./d:/data", {"d/a": ""}, {"top": "x-swarmlet: {files: [./d/]}"}, "1 file, sent"),
         (
             "./d:/d",
-            {"d/dump.rdb": ""},
+            {"d/dump.rdb": "", "d/a": ""},
             {"deployed": Deployed(sources={"d": lambda: True})},
             "1 file, sent with the service, into",
         ),
         ("./d:/d:ro", {}, {}, "an empty folder, since it does not exist here"),
-        ("$PWD/d:/d", {"d": ""}, {}, "1 file, sent"),
+        ("$PWD/d:/d", {"d": ""}, {}, "1 file, sent with the service, into volume shop_dir-d. What a task"),
+        ("./d:/d:ro", {"d": "a"}, {}, "1 file, sent"),
+        ("./d:/d", {"d": "a"}, {"top": "x-swarmlet: {files: [d]}"}, "1 file, sent with the service. What a"),
+        (
+            "./d:/d",
+            {"d": "a"},
+            {"deployed": Deployed(file_obstacle="upgrade all managers")},
+            "1 file, sent with the service. What a task writes there is lost when it is replaced: to keep",
+        ),
+        (
+            "./d:/d",
+            {"d/a.db": b"SQLite format 3\0", "d/a.db-wal": "a"},
+            {},
+            "What the folder has here is NOT sent",
+        ),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {o: bind, device: ./d}}}"}, "volume shop_dir-d"),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {type: nfs, device: ':/d'}}}"}, ": volume shop_v"),
         ("/srv/d:/d", {}, {}, "the node's own, made if it is missing"),

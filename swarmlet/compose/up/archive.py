@@ -1,0 +1,100 @@
+"""Writes and reads the archive of a mounted file or folder. `rules.project_files` describes it."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import os
+import stat
+import tarfile
+import zlib
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+from swarmlet.compose.up.folders import CannotSend, Entry, check_limits
+from swarmlet.rules.project_files import (
+    ARCHIVE_ROOT,
+    GENERATION_HEADER,
+    GIT_HEADER,
+    PACKED_BYTES_MAX,
+    PLACEHOLDERS,
+)
+
+
+class Member(NamedTuple):
+    type: bytes
+    """One of tarfile's."""
+    mode: int
+    data: bytes = b""
+    """Of a link, its target."""
+    git: str = ""
+    """The value of GIT_HEADER."""
+
+    @property
+    def is_folder(self) -> bool:
+        return self.type == tarfile.DIRTYPE
+
+
+class Archive(NamedTuple):
+    members: Mapping[Path, Member]
+    """By their paths on this computer. The mount's source is the first, and a folder precedes its content."""
+    generation: str = ""
+
+    @property
+    def has_files(self) -> bool:
+        """Whether it is more than an empty folder."""
+        return any(not (each.is_folder or path.name in PLACEHOLDERS) for path, each in self.members.items())
+
+
+def read_member(entry: Entry) -> Member:
+    """Raises OSError."""
+    path, found = entry
+    if stat.S_ISDIR(found.st_mode):
+        return Member(tarfile.DIRTYPE, found.st_mode & 0o777)
+    if stat.S_ISLNK(found.st_mode):
+        return Member(tarfile.SYMTYPE, 0o777, os.fsencode(path.readlink()))
+    return Member(tarfile.REGTYPE, found.st_mode & 0o777, path.read_bytes())
+
+
+def pack(archive: Archive) -> bytes:
+    """A compressed tar archive without times and owners, so that equal content gives equal bytes.
+
+    Raises CannotSend.
+    """
+    source, packed = next(iter(archive.members)), io.BytesIO()
+    check_limits(len(archive.members), sum(len(member.data) for member in archive.members.values()))
+    with (
+        gzip.GzipFile(fileobj=packed, mode="wb", compresslevel=6, mtime=0) as stream,
+        tarfile.open(fileobj=stream, mode="w", format=tarfile.PAX_FORMAT) as tar,
+    ):
+        for path, member in archive.members.items():
+            info = tarfile.TarInfo(str(ARCHIVE_ROOT / path.relative_to(source)))
+            info.type, info.mode = member.type, member.mode
+            headers = {GIT_HEADER: member.git, GENERATION_HEADER: archive.generation * (path == source)}
+            info.pax_headers = {name: value for name, value in headers.items() if value}
+            if info.issym():
+                info.linkname = os.fsdecode(member.data)
+            else:
+                info.size = len(member.data)
+            tar.addfile(info, io.BytesIO(member.data))
+            if packed.tell() > PACKED_BYTES_MAX:
+                break
+    if packed.tell() > PACKED_BYTES_MAX:
+        raise CannotSend(f"is larger than {PACKED_BYTES_MAX >> 20} MiB when it is compressed")
+    return packed.getvalue()
+
+
+def read_archive(packed: bytes, source: Path) -> Archive | None:
+    """The reverse of `pack`, into memory. Returns None for anything else."""
+    errors = (tarfile.TarError, EOFError, OSError, ValueError, IndexError, zlib.error)
+    with suppress(*errors), tarfile.open(fileobj=io.BytesIO(packed), mode="r:gz") as tar:
+        members = {}
+        for info in tar:
+            content = tar.extractfile(info) if info.isreg() else None
+            data = content.read() if content else os.fsencode(info.linkname)
+            path = source / PurePosixPath(info.name).relative_to(ARCHIVE_ROOT)
+            members[path] = Member(info.type, info.mode, data, info.pax_headers.get(GIT_HEADER, ""))
+        return Archive(members, tar.getmembers()[0].pax_headers.get(GENERATION_HEADER, ""))
+    return None

@@ -1,0 +1,88 @@
+"""Asks git which files of a folder belong to the project. Only reads."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import unicodedata
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+_OF_A_HOOK = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
+"""In a hook they may be relative, or name another repository than the folder's."""
+
+
+class GitFailed(Exception):
+    """The folder is in a checkout, but git does not answer. The text is the reason."""
+
+
+@dataclass(frozen=True)
+class Checkout:
+    """What git tracks in one folder."""
+
+    folder: Path
+    files: frozenset[Path]
+    parents: frozenset[Path]
+
+    def tracks(self, path: Path) -> bool:
+        """Whether git tracks the file, or a file in the folder."""
+        # A Mac's file system may list another form of an accented name than git does.
+        forms = {path, Path(unicodedata.normalize("NFC", str(path)))}
+        return not (forms.isdisjoint(self.files) and forms.isdisjoint(self.parents))
+
+    def once_tracked(self, contents: Mapping[Path, bytes]) -> set[Path]:
+        """Those of the files that a commit had with this content, and that git does not ignore now.
+
+        A shallow clone knows fewer.
+        """
+        if not contents:
+            return set()
+        options = ("--raw", "--no-abbrev", "--no-renames", "--relative", "--format=", "--no-show-signature")
+        names = b"\0".join(os.fsencode(path.relative_to(self.folder)) for path in contents)
+        try:
+            words = _git(self.folder, "log", "-z", *options, "--", ".")
+            ignored = _git(self.folder, "check-ignore", "-z", "--stdin", stdin=names)
+        except GitFailed:
+            return set()
+        blobs: dict[Path, set[str]] = {}
+        for change, name in zip(words[::2], words[1::2], strict=False):
+            blobs.setdefault(self.folder / name, set()).update(change.split()[2:4])
+        found = {path for path, data in contents.items() if _blob_ids(data) & blobs.get(path, set())}
+        return found - {self.folder / name for name in ignored}
+
+
+def find_checkout(folder: Path, project: Path) -> Checkout | None:
+    """Returns None if no repository tracks anything of the folder or of its project. Raises GitFailed."""
+    repository = _repository(folder)
+    if repository is None or not folder.is_dir():
+        return None
+    files = frozenset(folder / name for name in _git(folder, "ls-files", "-z", "--recurse-submodules"))
+    # A repository further up, such as one of the home folder, may have nothing to do with the project.
+    if not files and not (repository == _repository(project) and _git(project, "ls-files", "-z")):
+        return None
+    return Checkout(folder, files, frozenset(parent for file in files for parent in file.parents))
+
+
+def _repository(folder: Path) -> Path | None:
+    real = folder.resolve()
+    return next((each for each in (real, *real.parents) if os.path.lexists(each / ".git")), None)
+
+
+def _blob_ids(data: bytes) -> set[str]:
+    blob = b"blob %d\0%b" % (len(data), data)
+    return {hashlib.sha1(blob, usedforsecurity=False).hexdigest(), hashlib.sha256(blob).hexdigest()}
+
+
+def _git(folder: Path, *arguments: str, stdin: bytes = b"") -> list[str]:
+    """Returns the words of the output. Status 1 is no failure: it says that nothing has matched."""
+    variables = {name: value for name, value in os.environ.items() if name not in _OF_A_HOOK}
+    command = ["git", "-C", str(folder), *arguments]
+    try:
+        done = subprocess.run(command, input=stdin, capture_output=True, env=variables, check=False)
+    except OSError as error:
+        raise GitFailed(f"cannot run git: {error.strerror}") from None
+    if done.returncode not in (0, 1):
+        raise GitFailed(done.stderr.decode(errors="replace").strip().partition("\n")[0])
+    return [os.fsdecode(word) for word in done.stdout.split(b"\0") if word]

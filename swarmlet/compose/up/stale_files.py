@@ -1,0 +1,54 @@
+"""Words the warnings about files that a node has not made as the deployment has them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+
+from swarmlet.api import pb
+from swarmlet.compose.up.contents import listed
+from swarmlet.rules.project_files import is_folder, saved_files
+
+
+def stale_file_warnings(
+    specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node], databases: Mapping[str, Set[str]]
+) -> Iterator[str]:
+    """Yields the warnings for all folders of the services. `databases` are the project's, by volume."""
+    mounts = [(spec, mount) for spec in specs for mount in spec.task_template.container_spec.mounts]
+    # The advice is for a service that may write.
+    mounts.sort(key=lambda each: not each[1].read_only)
+    users = {mount.source: (spec, mount) for spec, mount in mounts if is_folder(mount)}
+    for node in nodes:
+        superseded = {mark.name for mark in node.description.volumes.superseded}
+        for copy in node.description.volumes.folders:
+            if copy.name not in users.keys() - superseded:
+                continue
+            place = f"in volume {copy.name} on {node.description.hostname}"
+            for reason in _reasons(copy, *users[copy.name], databases.get(copy.name, frozenset())):
+                yield f"NOT updated {place}, {reason}"
+            if copy.kept:
+                yield (
+                    f"NOT removed {place}, although this checkout lacks them, because git is not known to "
+                    f"have tracked them: {listed(copy.kept, copy.kept_count)}. They now count as a task's "
+                    "files: remove in a task those that are no data"
+                )
+
+
+def _reasons(
+    copy: pb.ProjectFolder, spec: pb.ServiceSpec, mount: pb.Mount, databases: Set[str]
+) -> Iterator[str]:
+    if live := [path for path in copy.conflicts if path in databases]:
+        yield f"because a database in use is never replaced: {', '.join(live)}"
+    act = "remove the file in a task"
+    if mount.target in saved_files(spec.task_template.container_spec):
+        act = f"empty the file (\"swarmlet service exec {spec.name} sh -c ': >{mount.target}'\")"
+    advice = f'For the project\'s version, {act}, and run "swarmlet service restart {spec.name}"'
+    others = [path for path in copy.conflicts if path not in databases]
+    if changed := [path for path in others if path not in copy.unrecorded]:
+        yield f"because a task has written there too: {', '.join(changed)}. {advice}"
+    if unrecorded := [path for path in others if path in copy.unrecorded]:
+        yield (
+            "because it has other versions that it does not know as the project's (they were imported, a "
+            f"task made them, or .swarmlet-files was removed): {', '.join(unrecorded)}. {advice}"
+        )
+    if copy.conflict_count > len(copy.conflicts):
+        yield f"and named once those are settled: {copy.conflict_count - len(copy.conflicts)} more"

@@ -1,0 +1,206 @@
+"""Git says which files of a mounted folder are the project's, and a checkout deletes no others."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.compose.up.archive import read_archive
+from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.stale_files import stale_file_warnings
+from swarmlet.runtime.folder_files import path_key
+from swarmlet.runtime.project_files import unpack
+from tests.builders import a_node
+from tests.unit.compose.up.projects import commit, git, write
+from tests.unit.compose.up.test_mounts import deployed_by, laid, mounting
+
+SQLITE = b"SQLite format 3\0rows"
+
+
+def packed(translation):
+    return b"".join(config.data for config in translation.stack.configs)
+
+
+def sent(translation):
+    members = read_archive(packed(translation), Path()).members
+    files = {str(path): each.data for path, each in members.items() if not each.is_folder}
+    return {path: data for path, data in files.items() if path not in ("compose.yaml", ".gitignore")}
+
+
+def said(translation):
+    return "\n".join(translation.notices_of(["web"]))
+
+
+def clone(folder, *options):
+    git(folder.parent, "clone", *options, f"file://{folder}", "clone")
+    return folder.parent / "clone"
+
+
+@pytest.fixture
+def shop(tmp_path):
+    return tmp_path / "shop"
+
+
+def test_builds_and_settings_arrive_but_not_this_computer_s_data(shop):
+    ignored = ".env\ndist\nvendor\n*.db*\nuploads/*.jpg\nmedia\npg\n"
+    commit(shop, {".gitignore": ignored, "main.py": "", "uploads/default.png": "", "seed.sqlite": SQLITE})
+    arriving = {".env": "", "dist/static/media/a.png": "", "vendor/geo/data/a.db": SQLITE, "new.py": ""}
+    staying = {"app.db": SQLITE, "app.db-wal": "", "app.db-shm": "", "uploads/test.jpg": "", "media/a": ""}
+
+    translation = mounting(shop, ".:/app", files={**arriving, **staying, "pg/PG_VERSION": "", "pg/base": ""})
+
+    assert sent(translation).keys() == {*arriving, "main.py", "uploads/default.png", "seed.sqlite"}
+    assert "does not track (.env, compose.yaml, dist/, new.py, vendor/)" in translation.mounts[0]
+    assert "computer's data: app.db, app.db-shm, app.db-wal, media/, pg/, uploads/." in said(translation)
+
+
+@pytest.mark.parametrize(("has_git", "line"), [(True, "1 file, sent"), (False, "NOT sent")])
+def test_only_git_can_say_that_a_folder_for_data_has_files_of_the_project(shop, has_git, line):
+    (commit if has_git else write)(shop, {"red/flows.json": "[]"})
+
+    assert line in mounting(shop, "./red:/data", files={"red/.sessions.json": "{}"}).mounts[0]
+
+
+def test_without_git_a_likely_data_folder_stays_behind_unless_it_was_sent(shop):
+    files = {"storage/views/.gitignore": "", "storage/a": "", "www/uploads/a": "", "app/storage/s3.py": ""}
+
+    translation = mounting(shop, ".:/app", files=files)
+    earlier = deployed_by(mounting(shop, ".:/app:ro"))
+
+    assert sent(translation).keys() == {"storage/views/.gitignore", "app/storage/s3.py"}
+    assert "storage/, www/uploads/" in said(translation)
+    assert sent(mounting(shop, ".:/app", deployed=earlier)).keys() == files.keys()
+
+
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+def test_a_fresh_clone_removes_what_git_dropped_and_nothing_else(shop, mode):
+    commit(shop, {".gitignore": "pics\n.env", "d/code": "1", "d/old": "1", "d/pics/a": "a", "d/.env": "e"})
+    deployed = deployed_by(mounting(shop, f"./d:/d:{mode}"))
+    (shop / "d/old").unlink()
+    commit(shop)
+    fresh = clone(shop, "--depth", "1")
+
+    translation = mounting(fresh, f"./d:/d:{mode}", deployed=deployed)
+    pruned = mounting(fresh, f"./d:/d:{mode}", deployed=deployed, removes_untracked=True)
+
+    assert sent(translation) == {"code": b"1", "pics/a": b"a", ".env": b"e"}
+    assert "keeping 2 deployed files that this checkout lacks" in said(translation)
+    assert "removing 1 deployed file that this checkout lacks: old" in said(translation)
+    assert sent(pruned).keys() == {"code"}
+    assert "removing 3 deployed files that this checkout lacks: .env, old, pics/a" in said(pruned)
+
+
+@pytest.mark.parametrize(("options", "stays"), [((), set()), (("--depth", "1"), {"old"})])
+def test_of_an_archive_without_marks_only_what_the_history_knows_is_removed(shop, options, stays):
+    files = {"d/default.png": "", "d/old": "old", "d/uploads/1": "1", "d/config": "first"}
+    # As an earlier release has sent it: everything, and without a word of git.
+    deployed = deployed_by(mounting(shop, "./d:/d:ro", files=files))
+    commit(shop, {".gitignore": "uploads"})
+    git(shop, "rm", "d/old", "d/config")
+    commit(shop, {".gitignore": "uploads\nconfig"})
+    fresh = clone(shop, *options)
+
+    translation = mounting(fresh, "./d:/d", deployed=deployed)
+
+    assert sent(translation).keys() == {"default.png", "uploads/1", "config", *stays}
+    assert "uploads/1" in sent(mounting(fresh, "./d:/d", deployed=deployed, removes_untracked=True))
+
+
+def test_deployed_uploads_and_databases_are_neither_replaced_nor_removed(shop):
+    files = {"d/code": "", "d/uploads/1": "customer", "d/app.db": SQLITE}
+    deployed = deployed_by(mounting(shop, "./d:/d:ro", files=files))
+    commit(shop, {".gitignore": "uploads\n*.db", "d/uploads/1": "test", "d/app.db": SQLITE + b" of a test"})
+
+    translation = mounting(shop, "./d:/d", files={"d/uploads/2": "test"}, deployed=deployed)
+
+    assert sent(translation) == {"code": b"", "uploads/1": b"customer", "app.db": SQLITE}
+    assert translation.databases == {"shop_dir-d": {"app.db"}}
+
+
+def test_without_git_removals_are_named_and_spare_what_may_be_data(shop):
+    deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/a": "", "d/b": "", "d/uploads/1": ""}))
+    (shop / "d/b").unlink()
+    shutil.rmtree(shop / "d/uploads")
+
+    translation = mounting(shop, "./d:/d", deployed=deployed)
+
+    assert sent(translation).keys() == {"a", "uploads/1"}
+    assert "./d: removing 1 deployed file that this checkout lacks: b" in said(translation)
+
+
+def test_nothing_unknown_is_removed_while_git_fails(shop):
+    deployed = deployed_by(mounting(shop, "./d:/d", files={"d/a": "", "d/b": ""}))
+    (shop / "d/b").unlink()
+
+    translation = mounting(shop, "./d:/d", files={".git": "gitdir: gone"}, deployed=deployed)
+
+    assert sent(translation).keys() == {"a", "b"}
+    assert "not a git repository" in said(translation)
+
+
+def test_a_commit_or_another_checkout_alone_changes_nothing(shop):
+    first = mounting(shop, "./d:/d", files={"d/a": "", "d/dist/b": "", "d/tmp/": ""})
+    commit(shop, {".gitignore": "dist"})
+
+    for folder in (shop, clone(shop)):
+        assert packed(mounting(folder, "./d:/d", deployed=deployed_by(first))) == packed(first)
+
+
+def test_the_node_learns_what_git_tracks_and_that_the_last_archive_was_not_seen(shop, tmp_path):
+    commit(shop, {".gitignore": "b", "d/a": "", "d/b": ""})
+    after_down = mounting(shop, "./d:/d", deployed=laid())
+    following = mounting(shop, "./d:/d", files={"d/a": "2"}, deployed=deployed_by(after_down))
+
+    first, second = (unpack(packed(t), tmp_path / n, None) for t, n in ((after_down, "1"), (following, "2")))
+
+    assert first.tracked == [path_key("/a")]
+    assert first.generation == second.generation != ""
+
+
+def test_committed_files_of_a_data_folder_are_said_not_to_be_sent(shop):
+    commit(shop, {"d/flows.json": "[]", "d/.gitkeep": ""})
+
+    translation = mounting(shop, "./d:/data", deployed=Deployed(volumes={"shop_dir-d"}))
+
+    assert said(translation) == (
+        "./d: changes of flows.json are NOT sent, although git tracks them: the folder is data. "
+        "To replace a file there: swarmlet compose cp ./d/flows.json web:/data/flows.json"
+    )
+
+
+@pytest.mark.parametrize(
+    ("deployed", "is_refused"),
+    [
+        (Deployed(), True),
+        (Deployed(volumes={"v"}), False),
+        (Deployed(remote_volumes={"v"}), False),
+        (Deployed(remote_volumes=None), False),
+    ],
+)
+def test_a_missing_external_volume_is_refused(shop, deployed, is_refused):
+    translation = mounting(shop, "v:/d", top="volumes: {v: {external: true}}", deployed=deployed)
+
+    if is_refused:
+        with pytest.raises(FailedPrecondition, match=r"external volume v not found.*docker volume create v"):
+            translation.check_volumes(["web"])
+    else:
+        translation.check_volumes(["web"])
+
+
+def test_stale_files_are_named_with_their_cause_and_no_database_is_to_be_removed(shop):
+    specs = list(mounting(shop, "./d:/d", files={"d/a": ""}).stack.services.values())
+    node = a_node("a")
+    node.description.volumes.folders.add(
+        name="shop_dir-d",
+        conflicts=["app.db", "edited", "imported"],
+        unrecorded=["imported"],
+        conflict_count=5,
+    )
+
+    database, edited, imported, more = stale_file_warnings(specs, [node], {"shop_dir-d": {"app.db"}})
+
+    assert database.endswith("a database in use is never replaced: app.db")
+    assert "a task has written there too: edited. For the project's version, remove" in edited
+    assert ".swarmlet-files was removed): imported." in imported
+    assert more.endswith("2 more")
