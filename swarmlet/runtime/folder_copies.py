@@ -29,7 +29,9 @@ def keep(copy: Path, target: str, kept: Path, unpacked_ns: range, mount_points: 
     size_bytes = 0
     for folder, _, _ in os.walk(copy, topdown=False):
         for path in Path(folder).iterdir():
-            found, relative = path.lstat(), path.relative_to(copy)
+            found = path.lstat()
+            relative = path.relative_to(copy)
+            # A file that has not changed since it was unpacked is the project's, and can be sent again.
             is_sent = found.st_ctime_ns < unpacked_ns.stop or found.st_mtime_ns in unpacked_ns
             is_mount_point = f"/{relative}" in mount_points and not found.st_size
             if not stat.S_ISDIR(found.st_mode):
@@ -41,6 +43,7 @@ def keep(copy: Path, target: str, kept: Path, unpacked_ns: range, mount_points: 
                 with suppress(OSError):
                     path.rmdir()
     if size_bytes:
+        # The name begins with the size, so that sorting by name finds the smallest.
         place = kept / f"{size_bytes:020}-{copy.parent.name}-{copy.name}" / target.lstrip("/")
         place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         copy.rename(place)

@@ -119,18 +119,21 @@ async def remove_volume(
     """Removes one node's volume with its claim. Of a removed node, and of a path, only the claim."""
     view = store.view
     name = claim_key(request.name).name
-    # Never by the claim: that copy is the one to keep.
+    # The claim never chooses the node here: it names the current data, which is the one to keep.
     node_id = node_with(view, name, request.node, own_id=own_id, uses_claim=False)
     check_not_moving(view, name)
     claims = [claim for claim in view.volume_claims.find("name", name) if claim.spec.node_id == node_id]
     users = [task for task in view.tasks.find("local_volume", name) if task.node_id == node_id]
     for claim in claims:
-        users += [] if claim.spec.released else users_of(view, VolumeKey(name, claim.spec.replica))
+        if not claim.spec.released:
+            # A task that has no node yet, and waits for this one, needs the data too.
+            users += users_of(view, VolumeKey(name, claim.spec.replica))
     if busy := sorted({task.service_name for task in users if is_occupying(task) or is_desired(task)}):
         raise FailedPrecondition(f"{describe_claimed(name)} is in use by service {', '.join(busy)}")
     if is_path(name) and not claims:
         raise NotFound(f"path {name} has no claim on {view.hostname(node_id)}")
     node = view.nodes.get(node_id)
+    # The claim goes last, so it still protects the data if the node refuses or does not answer.
     if node is not None and (not claims or name in node.description.volumes.names):
         await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
 

@@ -80,9 +80,8 @@ def _recall(
     volumes = saved_volumes(service)
     if dump_command(service.spec.backup):
         # The dump of an earlier service with this name, but other volumes, is of other data.
-        newest = [
-            each for each in found if each.kind == DUMP and each.volume in ("", dumped_volumes(service))
-        ][-1:]
+        dumps = [each for each in found if each.kind == DUMP and each.volume in ("", dumped_volumes(service))]
+        newest = dumps[-1:]
     else:
         of_files = (each for each in found if each.kind == VOLUME and each.volume in volumes)
         newest = list({(each.volume, each.replica, each.node): each for each in of_files}.values())
@@ -90,6 +89,7 @@ def _recall(
     if not newest:
         return
     with editing_status(tx, service_id) as status:
+        # A service's data is saved only as recently as the volume whose last backup is the oldest.
         status.last_success.FromNanoseconds(min(each.time.ToNanoseconds() for each in newest))
         status.size_bytes = sum(each.size_bytes for each in newest)
         status.volumes[:] = sorted(volumes)[:VOLUMES_SHOWN_MAX]

@@ -206,7 +206,9 @@ def _finish(
             # A time further ahead is from a leader whose clock was wrong.
             if not now < status.next_run.ToDatetime(UTC) <= now + REHEARSAL_PERIOD:
                 queue_run(status, now)
-    # The state is never older than the data of its services.
-    if successor := STATE if job.service else {STATE: PRUNE}.get(key):
+    # The state's backup follows a service's, so that it is never older than the data. Old backups are
+    # removed only after the state's has succeeded, so a repository that gets no new ones loses none.
+    successor = STATE if job.service else {STATE: PRUNE}.get(key)
+    if successor is not None:
         with editing_status(tx, successor) as status:
             queue_run(status, now)

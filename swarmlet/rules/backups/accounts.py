@@ -1,9 +1,11 @@
 """Which passwords a restored database has, and what the user is told about its accounts. Pure.
 
 The accounts are the dump's. But a restore must neither lock out the applications that log in now, nor revive
-a password that was changed, nor give a copy the passwords of production. So an account keeps the password
-that it has in the service's running server. Only hashes are read. They are salted, so two of them are known
-to be of the same password only if one is a copy of the other.
+a password that was changed, nor give a second database the passwords of production. So an account keeps the
+password that it has in the service's running server. Only hashes are read. They are salted, so two different
+hashes may well be of the same password.
+
+`is_copy` says that the dump is not the service's own, as when staging is filled with production's data.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ def account_warnings(
     taken_over = {name for name in dumped.keys() - kept.keys() if dumped[name].password}
     findings = {_REMOVED: removed}
     if is_copy:
-        # That a copy's own passwords differ is what the user wants.
+        # That the second database's own passwords differ is what the user wants.
         findings[_TAKEN_OVER] = taken_over
     else:
         findings[_PRESENT] = differing & set(running)

@@ -8,7 +8,10 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 
-STATE, PRUNE, CHECK = CLUSTER_JOBS = ("state", "prune", "check")
+STATE = "state"
+PRUNE = "prune"
+CHECK = "check"
+CLUSTER_JOBS = (STATE, PRUNE, CHECK)
 """Their keys, and their fields in ClusterBackups. The key of a service's job is the service's id."""
 REHEARSAL = "/rehearsal"
 """After the service's id, in the key of the job that rehearses its restore."""

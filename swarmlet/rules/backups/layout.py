@@ -9,9 +9,14 @@ from typing import Any
 from swarmlet.api import pb
 
 DEFAULT_IMAGE = "restic/restic:0.18.1"
-VOLUME, DUMP, STATE = KINDS = ("volume", "dump", "state")
+VOLUME = "volume"
+DUMP = "dump"
+STATE = "state"
+KINDS = (VOLUME, DUMP, STATE)
 STATE_PATH = "/swarm.backup"
-FILLED_SUFFIX, SCRATCH_SUFFIX = TEMPORARY_SUFFIXES = (".swarmlet-restore", ".swarmlet-rehearsal")
+FILLED_SUFFIX = ".swarmlet-restore"
+SCRATCH_SUFFIX = ".swarmlet-rehearsal"
+TEMPORARY_SUFFIXES = (FILLED_SUFFIX, SCRATCH_SUFFIX)
 """Of the names of the volumes that a restore and a rehearsal fill."""
 _VOLUMES = "/volumes/"
 

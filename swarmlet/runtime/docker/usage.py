@@ -201,6 +201,7 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
         usage = volume.get("UsageData") or {}
         is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
         is_meant = is_unused and _matches_labels(volume.get("Labels") or {}, options)
+        # No container uses the volume of a pinned service between two tasks, or while it is stopped.
         if is_meant and not await asyncio.to_thread(is_pinned, volume):
             await engine.call_long(APIClient.remove_volume, volume["Name"])
             pruned.volumes.append(volume["Name"])
