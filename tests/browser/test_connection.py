@@ -17,11 +17,13 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.dashboard import auth, websocket
 from swarmlet.monitoring import feed
 from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page
 from tests.browser.conftest import following
-from tests.builders import a_cluster, a_node, a_service, a_task
+from tests.builders import a_cluster, a_config, a_node, a_service, a_task
 from tests.unit.control.fakes import Desk, FakeConsensus, make_desk, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
 
@@ -303,3 +305,26 @@ async def test_a_node_does_not_show_the_failure_of_a_slot_that_runs_elsewhere(br
             assert await page.run(place) == before, "the plots have moved the button"
             await page.click("Show 1 task that ended")
             await page.sees("no such image")
+
+
+async def test_a_stack_shows_its_volumes_its_files_and_a_migration_that_is_done(browser: Browser) -> None:
+    node, labels = a_node("one"), {STACK_LABEL: "shop"}
+    node.description.volumes.names.append("shop_data")
+    database, migration = a_service("shop_db", labels=labels), a_service("shop_migrate", labels=labels)
+    mounts = database.spec.task_template.container_spec.mounts
+    mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
+    migration.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
+    files = a_config("shop_file-media.tgz.1of1")
+    files.spec.labels.update({**labels, SOURCE_LABEL: "./media"})
+    running = a_task(database, 1, pb.TASK_STATE_RUNNING, node_id=node.id)
+    done = a_task(migration, 1, pb.TASK_STATE_COMPLETE, desired=pb.TASK_STATE_SHUTDOWN, node_id=node.id)
+    async with the_pages(a_cluster(), node, database, migration, files, running, done) as pages:
+        async with visiting(browser, pages) as page:
+            await page.sees("All is well")
+            await page.sees("2 of 2")
+
+            await page.go(f"{pages.origin}/stacks/shop")
+
+            for text in ("1 of 1 done", "shop_data", "only copy", "no backup", "./media"):
+                await page.sees(text)
+            assert "tgz" not in await page.run("document.body.innerText")

@@ -70,7 +70,7 @@ async def test_every_page_is_for_everybody_in_both_themes_and_on_a_phone(
         await page.click("Services", within="nav")
         await page.click("shop_web", within="table")
         await page.click("Update", within="header.page")
-        await page.sees("One NAME=VALUE a line")
+        await page.sees("One NAME=VALUE per line")
         wrong |= await in_all_looks(page, "a dialog")
         await page.press("Escape")
         await page.show_as(width=1400)
@@ -280,14 +280,14 @@ async def test_the_history_of_a_service_names_authors_and_leads_back_to_a_revisi
         await page.click("blog")
         await page.click("Details of revision 3")
         await page.sees("+ Env[KEY]: (shown to operators)")
-        assert "Go back" not in await page.run("document.body.innerText")
+        assert "Roll back" not in await page.run("document.body.innerText")
 
     async with visiting(browser, lab) as page:
         await page.click("Services", within="nav")
         await page.click("blog")
         await page.sees("image blog:1 -> blog:2")
         await page.sees(f"user:{user}")
-        await page.click("Go back to revision 1")
+        await page.click("Roll back to revision 1")
         await page.sees('- Env[KEY]: "hunter2"')
         await page.sees("swarmlet service rollback --to 1 blog")
         await page.click("Roll back", within="dialog")
@@ -304,7 +304,7 @@ async def test_a_held_update_is_shown_and_promoted(browser: Browser, lab: Comman
 
     async with visiting(browser, lab) as page:
         await page.click("Services", within="nav")
-        await page.sees("held at its canaries")
+        await page.sees("waits to be promoted")
         await page.click("shop")
         await page.sees("1 of 2 tasks on the new revision")
         await page.click("Promote")

@@ -50,13 +50,13 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
     await browser.call("Security.setIgnoreCertificateErrors", ignore=True)
     async with visiting(browser, lab) as page:
         await page.click("shop_data", within="#main")
-        await shows(page, "shop_data worker1 db pinned current no backup \N{EN DASH} \N{EN DASH}")
+        await shows(page, "shop_data worker1 db pinned only copy no backup \N{EN DASH} \N{EN DASH}")
         await page.click("Volumes", within="nav")
         await page.click("Measure sizes")
         await shows(
             page,
-            "shop_data worker1 db pinned current no backup \N{EN DASH} 3.0 MiB",
-            "spare manager1 nobody none \N{EN DASH} none \N{EN DASH} 0",
+            "shop_data worker1 db pinned only copy no backup \N{EN DASH} 3.0 MiB",
+            "spare manager1 no service not pinned only copy none \N{EN DASH} 0",
         )
         if AXE.exists():
             await page.run(AXE.read_text() + ";0")
@@ -64,15 +64,15 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
             await page.show_as(width=1400)
         await page.click("worker1", within="table")
         await page.sees(" free of ")
-        await shows(page, "shop_data db pinned current no backup \N{EN DASH} 3.0 MiB")
+        await shows(page, "shop_data db pinned only copy no backup \N{EN DASH} 3.0 MiB")
         await page.click("db", within="table[aria-label=Volumes]")
-        await shows(page, "shop_data worker1 db pinned current no backup \N{EN DASH} 3.0 MiB")
+        await shows(page, "shop_data worker1 db pinned only copy no backup \N{EN DASH} 3.0 MiB")
 
         lab.swarmlet("volume", "move", "shop_data", "manager1")
         await shows(
             page,
-            "shop_data manager1 db pinned current no backup \N{EN DASH} \N{EN DASH}",
-            "shop_data worker1 nobody none superseded none \N{EN DASH} 3.0 MiB",
+            "shop_data manager1 db pinned current copy no backup \N{EN DASH} \N{EN DASH}",
+            "shop_data worker1 no service not pinned outdated copy none \N{EN DASH} 3.0 MiB",
         )
 
         await page.click("Nodes", within="nav")
@@ -89,7 +89,7 @@ async def test_volumes_are_shown_with_their_users_sizes_and_moves(browser, lab):
         await page.click("Volumes", within="nav")
         await page.sees("/data of loose")
         await page.click("Overview", within="nav")
-        await page.sees("loose has left data in a volume without a name")
+        await page.sees("loose has left data in an anonymous volume")
 
 
 async def test_last_backup_is_shown_and_a_failed_one_is_a_problem_and_a_metric(browser, tmp_path):

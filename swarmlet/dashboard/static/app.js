@@ -47,7 +47,7 @@ addEventListener("keydown", (event) => {
 function Keys() {
   const dialog = useRef();
   help.open = () => dialog.current.showModal();
-  return html`<dialog ref=${dialog} aria-labelledby="keys"><form method="dialog"><h2 id="keys">Keys</h2>
+  return html`<dialog ref=${dialog} aria-labelledby="keys"><form method="dialog"><h2 id="keys">Keyboard shortcuts</h2>
     <dl class="keys"><div><dt><kbd>/</kbd></dt><dd>Filter</dd></div><div><dt><kbd>Esc</kbd></dt><dd>Close a dialog</dd></div>
       ${Object.values(PAGES).map(([name, , key]) => html`<div><dt><kbd>g</kbd> <kbd>${key}</kbd></dt><dd>${name}</dd></div>`)}</dl>
     <footer><button autofocus>Close</button></footer></form></dialog>`;
@@ -92,7 +92,7 @@ function Nav({ at }) {
       <${Theme} />
       <p>${me.value.name}, ${me.value.role}</p>
       <div class="links"><button class="plain" onClick=${logOut}>Log out</button>
-        <button class="plain" onClick=${() => help.open()}>Keys</button></div>
+        <button class="plain" onClick=${() => help.open()}>Shortcuts</button></div>
       <p class="quiet">${standing.value ? `${standing.value.answers}, ${standing.value.version}` : ""}</p>
     </div>
   </header>`;
@@ -169,7 +169,7 @@ function App() {
     <${Nav} at=${noun} />
     <main id="main" tabindex="-1"><${Standing} />
       ${line.value.first
-        ? html`<p class="empty" role="status">Looking at the swarm…</p>`
+        ? html`<p class="empty" role="status">Loading the swarm's state…</p>`
         : Shown
           ? html`<${Shown} key=${place.value.pathname} name=${name} part=${part} />`
           : html`<h1 tabindex="-1">There is no such page</h1><p><a href="/">To the overview</a></p>`}

@@ -66,7 +66,7 @@ export async function update(service) {
     verb: "Update",
     fields: [
       ["image", "Image", "text", image(service.image)],
-      ["env", "Environment", "area", env, `One NAME=VALUE a line.${kept || ""}`],
+      ["env", "Environment", "area", env, `One NAME=VALUE per line.${kept || ""}`],
     ],
     body: (values) => {
       const { set, remove } = envChange(env, values.env);
@@ -150,7 +150,7 @@ export const rollBackTo = (service, { number, undo }) =>
   });
 
 export const removeService = (service) =>
-  simple("rm", "service", service, `Remove ${service.name}`, "Its tasks are stopped. This cannot be undone.", {
+  simple("rm", "service", service, `Remove ${service.name}`, "Its tasks are stopped. Its named volumes stay. This cannot be undone.", {
     danger: true,
     then: () => go("/services"),
   });
@@ -160,7 +160,7 @@ export const removeService = (service) =>
 const AVAILABLE = {
   active: ["Activate", "It gets new tasks again. Tasks on other nodes stay there."],
   pause: ["Pause", "It gets no new tasks. Its present tasks keep running."],
-  drain: ["Drain", "Its tasks are moved to other nodes, and it is given none until it is active again."],
+  drain: ["Drain", "Its tasks move to other nodes, except those whose data is pinned here: they stop. It gets no tasks until you activate it again."],
 };
 export const setAvailability = (node, availability) =>
   simple("update", "node", node, `${AVAILABLE[availability][0]} ${node.name}`, AVAILABLE[availability][1], {
@@ -192,8 +192,10 @@ export const removeNode = (node) =>
 export const rollBackStack = (name) =>
   simple("rollback", "stack", { id: name, name }, `Roll back ${name}`, "Its last deployment is undone in every service that it changed. Replicas and data stay.", { verb: "Roll back" });
 
+const REMOVES_STACK = "Its services, networks, secrets and configs are removed. Its named volumes stay. This cannot be undone.";
+
 export const remove = (noun, row, then) =>
-  simple("rm", noun, row, `Remove ${noun} ${row.name}`, "This cannot be undone.", { danger: true, id: row.id ?? row.name, then });
+  simple("rm", noun, row, `Remove ${noun} ${row.name}`, noun === "stack" ? REMOVES_STACK : "This cannot be undone.", { danger: true, id: row.id ?? row.name, then });
 
 // ---- the dialog, and what it says afterwards
 

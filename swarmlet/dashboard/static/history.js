@@ -22,8 +22,8 @@ export function History({ service }) {
   const actions = (row) => html`<span class="links">
     ${row.changes.length > 0 && html`<button class="plain" aria-expanded=${open === row.number} aria-label="Details of revision ${row.number}"
       onClick=${() => setOpen(open === row.number ? 0 : row.number)}>Details</button>`}
-    ${mayChange() && row.undo.length > 0 && !row.obstacle && html`<button class="plain" aria-label="Go back to revision ${row.number}"
-      onClick=${() => rollBackTo(service, row)}>Go back</button>`}</span>`;
+    ${mayChange() && row.undo.length > 0 && !row.obstacle && html`<button class="plain" aria-label="Roll back to revision ${row.number}"
+      onClick=${() => rollBackTo(service, row)}>Roll back</button>`}</span>`;
   return html`<section><h2>History</h2>
     <${Table} label="History" rows=${rows} id=${(row) => row.number} empty=${found.error}
       columns=${[
@@ -33,5 +33,5 @@ export function History({ service }) {
       ]}
       below=${(row) =>
         (row.obstacle || open === row.number) &&
-        html`${row.obstacle && html`<p class="quiet">No way back: ${row.obstacle}</p>`}${open === row.number && html`<${Lines} of=${row.changes} />`}`} /></section>`;
+        html`${row.obstacle && html`<p class="quiet">No rollback to this revision: ${row.obstacle}</p>`}${open === row.number && html`<${Lines} of=${row.changes} />`}`} /></section>`;
 }

@@ -34,7 +34,7 @@ export function NodeList() {
   const use = useUse();
   const [filter, setFilter] = useQuery("filter");
   const rows = [...all("node").values()].filter((row) => matches(filter, row.name, row.role, row.state, row.availability, row.address, ...Object.entries(row.labels).map((each) => each.join("=")))).sort(byName);
-  return html`<${Page} title="Nodes" about="Processor and memory show what the swarm's tasks use." />
+  return html`<${Page} title="Nodes" about="CPU and memory count only what the swarm's tasks use." />
     <div class="tools"><${Filter} what="nodes" value=${filter} onInput=${setFilter} /></div>
     <${Table} label="Nodes" rows=${rows} empty="No node matches."
       columns=${[
@@ -66,7 +66,7 @@ export function Node({ name }) {
     ${found && html`<section class="problem ${found.severity}" aria-label="Problem"><div><h2><${State} is="bad">${found.title}<//></h2><p class="reason">${found.reason}</p></div></section>`}
     <${Facts} of=${[
       ["Address", row.address],
-      ["Processors", row.cpus],
+      ["CPUs", row.cpus],
       ["Memory", bytes(row.memory)],
       ["Disk", row.disk.size > 0 && `${bytes(row.disk.free)} free of ${bytes(row.disk.size)}`],
       ["Platform", row.platform],
@@ -127,7 +127,7 @@ export function Map_() {
   const nodes = [...all("node").values()].sort(byName);
   const isDense = nodes.length > DENSE_NODES;
   const of = (event) => event.target.dataset?.service ?? "";
-  return html`<${Page} title="Map" about="Every square is a task, an empty one does not run yet. Choose a service to see where it runs." />
+  return html`<${Page} title="Map" about="Each square is a task, which is one replica of a service. An empty square does not run yet. Choose a service to see where it runs." />
     <div class="tools"><select aria-label="Show the tasks of" value=${chosen} onChange=${(event) => choose(event.target.value)}>
         <option value="">All services</option>${services.map((row) => html`<option value=${row.name}>${row.name}</option>`)}</select>
       <span class="quiet" aria-hidden="true">${pointed || chosen || count(nodes.length, "node")}</span></div>

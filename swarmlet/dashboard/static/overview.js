@@ -9,6 +9,7 @@ import { LastWords } from "./logs.js";
 
 const LEVEL = { critical: "bad", warning: "warn" };
 
+// The swarm remembers only a service's last few tasks, so its failures may have begun earlier than is known.
 function Problem({ of }) {
   const service = all("service").get(of.id);
   const node = all("node").get(of.id);
@@ -17,7 +18,7 @@ function Problem({ of }) {
     <${Mark} is=${LEVEL[of.severity]} />
     <div>
       <h2>${to ? html`<a href=${to}>${of.title}</a>` : of.title}</h2>
-      <p class="quiet">${{ critical: "Critical", warning: "Warning" }[of.severity]}${of.since ? html`, since <${Ago} at=${of.since} bare />` : ""}
+      <p class="quiet">${{ critical: "Critical", warning: "Warning" }[of.severity]}${of.since ? html`, for ${of.kind === "service" ? "at least " : ""}<${Ago} at=${of.since} bare />` : ""}
         ${service && html` · <${Image} name=${service.image} />`}
         ${of.facts?.tasks > 0 && html` · ${count(of.facts.tasks, "task")} last ran there`}</p>
       ${of.reason && html`<p class="reason">${of.reason}</p>`}
@@ -40,11 +41,10 @@ function Facts() {
   const nodes = [...all("node").values()];
   const services = [...all("service").values()].filter((row) => row.iteration == null);
   const ready = nodes.filter((row) => row.state === "ready").length;
-  const well = services.filter((row) => row.running >= row.wanted).length;
+  const well = services.filter((row) => row.running + row.completed >= row.wanted).length;
   const running = services.reduce((sum, row) => sum + row.running, 0);
   const managers = standing.value?.managers ?? [];
   const cpus = nodes.reduce((sum, row) => sum + row.cpus, 0);
-  const memory = nodes.reduce((sum, row) => sum + row.memory, 0);
   const [cpu, used] = Object.values(use?.nodes ?? {}).reduce(([a, b], [c, d]) => [a + c, b + d], [0, 0]);
   const when = standing.value?.leader ? "" : ", when last known";
   return html`<div class="figures">
@@ -53,8 +53,8 @@ function Facts() {
     <${Fact} to="/nodes" name="Nodes" value="${ready} of ${nodes.length}" note="ready${when}" />
     <${Fact} to="/nodes?filter=manager" name="Managers" value="${managers.filter((each) => each.reachable).length} of ${managers.length}"
       note=${standing.value?.leader ? `led by ${nameOf("node", standing.value.leader)}` : "without a leader"} />
-    <${Fact} to="/nodes" name="Tasks use" value=${used || !running ? `${Math.round(cpu / cpus) || 0} %` : "…"}
-      note=${`of ${count(cpus, "CPU")}${used ? `, and ${bytes(used)}` : ""}`} />
+    <${Fact} to="/nodes" name="Used by tasks" value=${used || !running ? `${Math.round(cpu / cpus) || 0} %` : "…"}
+      note=${`of ${count(cpus, "CPU")}${used ? `, and ${bytes(used)} of memory` : ""}`} />
   </div>`;
 }
 
@@ -69,5 +69,5 @@ export function Overview() {
     ${found.length > 0 && html`<ol class="problems">${found.map((each) => html`<${Problem} key=${each.kind + each.id} of=${each} />`)}</ol>`}
     <${Facts} />
     ${!all("service").size && !isLost && html`<section><h2>Nothing runs here yet</h2><${Command} line=${FIRST_SERVICE} /></section>`}
-    ${!isLost && html`<section><div class="heading"><h2>Lately changed</h2><a href="/events">All events</a></div><${Events} most=${6} /></section>`}`;
+    ${!isLost && html`<section><div class="heading"><h2>Recent changes</h2><a href="/events">All events</a></div><${Events} most=${6} /></section>`}`;
 }

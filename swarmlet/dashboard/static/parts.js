@@ -183,8 +183,18 @@ export function Table({ label, columns, rows, below, empty = "Nothing here.", id
 
 /** Names of services as links. */
 export function Services({ rows }) {
-  if (!rows.length) return html`<span class="quiet">nobody</span>`;
+  if (!rows.length) return html`<span class="quiet">no service</span>`;
   return rows.sort(byName).map((row, at) => html`${at ? ", " : ""}<a href=${href("services", row)}>${row.name}</a>`);
+}
+
+/** The facts that name configs. Those that carry a project's files are named by their paths. */
+export function configFacts(configs) {
+  const paths = new Set(configs.map((row) => row.source).filter(Boolean));
+  const names = new Set(configs.filter((row) => !row.source).map((row) => row.name));
+  return [
+    ["Configs", [...names].join(", ")],
+    ["Project files", [...paths].join(", ")],
+  ];
 }
 
 export const usersOf = (kind, row) =>

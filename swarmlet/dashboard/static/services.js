@@ -2,7 +2,7 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, clock, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { Ago, Bar, byName, bytes, clock, configFacts, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, promoteService, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
 
@@ -20,7 +20,8 @@ const LEVEL = { critical: "bad", warning: "warn" };
 export function ServiceState({ row }) {
   const isJob = row.iteration != null;
   const done = isJob ? row.completed : row.running + row.completed;
-  const text = isJob ? `${row.completed} of ${row.wanted} done` : `${row.running} of ${row.wanted}`;
+  const hasEnded = isJob || (row.completed > 0 && !row.running);
+  const text = hasEnded ? `${row.completed} of ${row.wanted} done` : `${row.running} of ${row.wanted}`;
   const found = problemOf(row.id);
   const is = found ? LEVEL[found.severity] : done >= row.wanted ? "ok" : "wait";
   return html`<${State} is=${is}>${text}<//>`;
@@ -29,7 +30,7 @@ export function ServiceState({ row }) {
 export function UpdateState({ row }) {
   const { state, completed } = row.update;
   if (!state || state === "completed") return html`<span class="quiet"><${Ago} at=${completed || row.updated} /></span>`;
-  return html`<span>${state === "held" ? "held at its canaries" : state.replaceAll("_", " ")}</span>`;
+  return html`<span>${state === "held" ? "waits to be promoted" : state.replaceAll("_", " ")}</span>`;
 }
 
 /** The message of an update says either its state in other words, or why it is being rolled back. */
@@ -141,7 +142,7 @@ export function TaskTable({ of, rows, by }) {
       ["CPU", ({ task }) => use?.tasks[task.id] && `${Math.round(use.tasks[task.id][0])} %`, "n wide"],
       ["Memory", memory, "n wide"],
       [
-        "Look into it",
+        "Actions",
         (row) => html`<span class="links">
           <a href="/logs?task=${row.task.id}" aria-label="Logs of ${row.name}">Logs</a>
           ${mayShell() && row.task.state === "running" && html`<a href="/shell/${row.task.id}" target="_blank" aria-label="Shell in ${row.name}">Shell</a>`}
@@ -190,7 +191,6 @@ export function Service({ name }) {
   const { rows } = tasksOf("service", row.id);
   const found = problemOf(row.id);
   const networks = row.networks.map((id) => nameOf("network", id));
-  const files = (kind) => row[`${kind}s`].map((id) => nameOf(kind, id)).join(", ");
   return html`<${Page} title=${row.name} about=${html`<${ServiceState} row=${row} /><span>${image(row.image)}</span><span>changed <${Ago} at=${row.updated} /></span>`}
       actions=${html`
         ${row.update.stage === "canary" && html`<${Do} act=${() => promoteService(row)} kind=${row.update.state === "held" ? "primary" : ""}>Promote<//>`}
@@ -212,8 +212,8 @@ export function Service({ name }) {
       ["Limit per task", amount(row.cpuLimit, row.memoryLimit)],
       ["Reserved per task", amount(row.cpuReserved, row.memoryReserved)],
       ["Placement", row.constraints.join(", ")],
-      ["Secrets", files("secret")],
-      ["Configs", files("config")],
+      ["Secrets", row.secrets.map((id) => nameOf("secret", id)).join(", ")],
+      ...configFacts(row.configs.map((id) => all("config").get(id) ?? { name: id })),
       ["Schedule", row.schedule],
       ["Next run", row.nextRun > 0 && clock(row.nextRun)],
       ["Autoscaler", row.autoscale],

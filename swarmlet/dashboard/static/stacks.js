@@ -2,11 +2,13 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, named, nameOf } from "./state.js";
-import { Ago, byName, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf } from "./parts.js";
+import { Ago, byName, configFacts, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf, volumes } from "./parts.js";
 import { Command, commandLine, Do, mayChange, remove, rollBackStack, tell } from "./changes.js";
 import { problemOf, ServiceTable } from "./services.js";
 
-const inStack = (kind, name) => [...all(kind).values()].filter((row) => row.stack === name).sort(byName);
+const StackVolumes = volumes("StackVolumes");
+
+const inStack = (kind, name) => [...all(kind).values()].filter((row) => row.stack === name && !row.replaced).sort(byName);
 
 function stacks() {
   const names = new Set(["service", "network", "secret", "config"].flatMap((kind) => [...all(kind).values()].map((row) => row.stack)));
@@ -27,12 +29,12 @@ function stacks() {
 export function StackList() {
   return html`<${Page} title="Stacks" />
     <${Table} label="Stacks" rows=${stacks().sort(byName)}
-      empty=${html`There are no stacks yet. This deploys one:<${Command} line="swarmlet stack deploy -c compose.yml shop" />`}
+      empty=${html`There are no stacks yet. This deploys the Compose project of a folder as one:<${Command} line="swarmlet compose up" />`}
       columns=${[
         ["Stack", (row) => html`<a href=${href("stacks", row)}>${row.name}</a>`],
-        ["State", (row) => html`<${State} is=${row.failing ? "warn" : "ok"}>${row.failing ? count(row.failing, "problem") : "well"}<//>`],
+        ["State", (row) => html`<${State} is=${row.failing ? "warn" : "ok"}>${row.failing ? count(row.failing, "problem") : "no problems"}<//>`],
         ["Services", (row) => row.services.length, "n"],
-        ["Tasks", (row) => row.running, "n"],
+        ["Running tasks", (row) => row.running, "n"],
         ["Changed", (row) => html`<${Ago} at=${row.updated} />`, "wide"],
       ]} />`;
 }
@@ -48,10 +50,11 @@ export function Stack({ name, part }) {
         <${Do} act=${() => rollBackStack(name)}>Roll back<//>
         <${Do} act=${() => remove("stack", { name }, () => go("/stacks"))}>Remove<//>`} />
     <${ServiceTable} rows=${services} />
+    <${StackVolumes} services=${services} />
     <${Facts} of=${[
       ["Networks", names(networks)],
       ["Secrets", names(secrets)],
-      ["Configs", names(configs)],
+      ...configFacts(configs),
     ]} />`;
 }
 
@@ -183,12 +186,12 @@ export function FileList() {
     <${Table} label=${title} empty=${empty}
       rows=${[...all(kind).values()].filter((row) => !row.replaced && matches(filter, row.name, row.stack)).sort(byName)}
       columns=${[
-        [title.slice(0, -1), (row) => row.name],
+        [title.slice(0, -1), (row) => html`${row.name}${row.source && html`<small>carries ${row.source} of the project ${row.stack}</small>`}`],
         ["Used by", (row) => html`<${Services} rows=${usersOf(`${kind}s`, row)} />`],
         ["Created", (row) => html`<${Ago} at=${row.created} />`, "wide"],
         ["Change", (row) => html`<${Do} kind="plain" act=${() => remove(kind, row)}>Remove<//>`, "end"],
       ]} /></section>`;
-  return html`<${Page} title="Secrets and configs" about="The services that use them. The content of a secret never leaves the managers and the tasks that use it." />
+  return html`<${Page} title="Secrets and configs" about="Only the managers and the tasks that use a secret have its content. No page shows it." />
     <div class="tools"><${Filter} what="secrets and configs" value=${filter} onInput=${setFilter} /></div>
     ${table("secret", "Secrets", "There are no secrets.")}${table("config", "Configs", "There are no configs.")}`;
 }

@@ -1,4 +1,4 @@
-// Local volumes: those of the swarm, of a service and of a node. One row for each copy, as `volume ls` has.
+// Local volumes: those of the swarm, of a stack, of a service and of a node. One row for each copy, as `volume ls` has.
 
 import { html, signal } from "./vendor/preact.js";
 import { all, ask, nameOf } from "./state.js";
@@ -31,7 +31,8 @@ function copies() {
   for (const row of found.values()) byVolume.set(row.name, [...(byVolume.get(row.name) ?? []), row]);
   for (const rows of byVolume.values()) {
     const unmarked = rows.filter((row) => !row.superseded);
-    for (const row of unmarked) row.current = row.exists && (row.claim || (unmarked.length === 1 && rows.length > 1));
+    for (const row of unmarked) row.current = row.exists && (row.claim || unmarked.length === 1);
+    for (const row of rows) row.isOnlyCopy = row.exists && rows.filter((each) => each.exists).length === 1;
   }
   for (const task of all("task").values()) {
     const service = isThere(task) && all("service").get(task.service);
@@ -81,7 +82,7 @@ function size(row) {
 // ---- tables
 
 function Claim({ row }) {
-  if (!row.claim) return html`<span class="quiet">none</span>`;
+  if (!row.claim) return html`<span class="quiet">not pinned</span>`;
   const node = all("node").get(row.node);
   const trouble = !node ? "node removed" : node.state !== "ready" ? `node ${node.state}` : "";
   const notes = [row.claim.replica > 1 && `replica ${row.claim.replica}`, trouble || (!row.exists && "not created yet")];
@@ -89,24 +90,26 @@ function Claim({ row }) {
 }
 
 function Copy({ row }) {
-  if (row.superseded) return html`<span title=${row.superseded}><${State} is=${row.claim ? "bad" : "wait"}>superseded<//></span>`;
-  return row.current ? "current" : html`<span class="quiet">–</span>`;
+  if (row.superseded) return html`<span title=${row.superseded}><${State} is=${row.claim ? "bad" : "wait"}>outdated copy<//></span>`;
+  if (row.isOnlyCopy) return "only copy";
+  if (!row.exists) return html`<span class="quiet">–</span>`;
+  return row.current ? "current copy" : "one of several";
 }
 
 /** The newest backup among those of the services that have saved the volume, or are to. */
 function Backup({ row }) {
   const backups = [...row.backups].sort((a, b) => b.at - a.at);
-  if (backups.length === 0) return row.needsBackup ? html`<${State} is="wait">no backup<//>` : html`<span class="quiet">none</span>`;
+  if (backups.length === 0) return row.needsBackup ? html`<${State} is="warn">no backup<//>` : html`<span class="quiet">none</span>`;
   const { at, hasFailed } = backups[0];
   return html`<${State} is=${hasFailed ? "bad" : at ? "ok" : "wait"}>
     ${at ? html`<${Ago} at=${at} />` : "not yet"}${hasFailed && ", the last attempt failed"}<//>`;
 }
 
-/** When a rehearsal has last restored that backup. */
+/** When a restore test, or a real restore, has last shown that the backup works. */
 function Restored({ row }) {
   const { restoredAt, hasFailedRehearsal } = [...row.backups].sort((a, b) => b.at - a.at)[0] ?? {};
-  if (hasFailedRehearsal) return html`<${State} is="bad">the rehearsal failed<//>`;
-  return restoredAt ? html`<${Ago} at=${restoredAt} />` : html`<span class="quiet">${row.backups.length > 0 ? "never" : "–"}</span>`;
+  if (hasFailedRehearsal) return html`<${State} is="bad">failed<//>`;
+  return restoredAt ? html`<${Ago} at=${restoredAt} />` : html`<span class="quiet">${row.backups.length > 0 ? "none on record" : "–"}</span>`;
 }
 
 const STEPS = { stopping: "stopping its tasks", copying: "copying", verifying: "verifying the copy" };
@@ -124,10 +127,10 @@ function VolumeTable({ rows, without, empty }) {
     ["Volume", (row) => (row.unnamed ? html`<span title=${row.name}>${row.name.slice(0, 12)}</span> <span class="quiet">${row.unnamed.target} of ${row.unnamed.service}</span>` : row.name)],
     ["Node", (row) => (all("node").has(row.node) ? html`<a href=${href("nodes", row.node)}>${row.hostname}</a>` : row.hostname)],
     ["Used by", (row) => html`<${Services} rows=${[...row.users]} />`, "wide"],
-    ["Claim", (row) => html`<${Claim} row=${row} />`],
-    ["Copy", (row) => html`<${Copy} row=${row} />`],
+    ["Placement", (row) => html`<${Claim} row=${row} />`],
+    ["Data", (row) => html`<${Copy} row=${row} />`],
     ["Last backup", (row) => html`<${Backup} row=${row} />`],
-    ["Last restored", (row) => html`<${Restored} row=${row} />`],
+    ["Restore tested", (row) => html`<${Restored} row=${row} />`],
     ["Size", size, "n"],
   ];
   return html`<${Table} label="Volumes" rows=${rows} empty=${empty} below=${move} columns=${columns.filter(([title]) => title !== without)} />
@@ -146,10 +149,16 @@ export function ServiceVolumes({ service, tasks }) {
   return names.size > 0 && section(copies().filter((row) => names.has(row.name)));
 }
 
+/** Also those of services that are stopped. */
+export function StackVolumes({ services }) {
+  const names = new Set(services.flatMap((service) => [...service.volumes, ...service.needsBackup]));
+  return section(copies().filter((row) => names.has(row.name) || services.some((service) => row.users.has(service))));
+}
+
 export function VolumeList() {
   const [filter, setFilter] = useQuery("filter");
   const rows = copies().filter((row) => matches(filter, row.name, row.hostname, ...[...row.users].map((user) => user.name)));
-  return html`<${Page} title="Volumes" about="Local volumes. Those of one name on several nodes each have their own data." actions=${html`<${Measure} />`} />
+  return html`<${Page} title="Volumes" about="A volume lies on one node and is not replicated. Volumes of one name on several nodes each have their own data." actions=${html`<${Measure} />`} />
     <div class="tools"><${Filter} what="volumes" value=${filter} onInput=${setFilter} /></div>
     <${VolumeTable} rows=${rows} empty=${filter ? "No volume matches." : "No node has a local volume."} />`;
 }

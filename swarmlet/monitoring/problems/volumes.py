@@ -78,7 +78,7 @@ def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:
             WARNING,
             "volume",
             service["id"],
-            f"{service['name']} has left data in a volume without a name",
+            f"{service['name']} has left data in an anonymous volume",
             f"An earlier task wrote to {targets} on {hostnames}. "
             "The data is kept, but new tasks start without it.",
             advice=(

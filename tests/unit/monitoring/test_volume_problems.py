@@ -53,5 +53,5 @@ def test_data_in_an_unnamed_volume_is_a_problem_unless_it_is_claimed():
     unnamed = [pb.UnnamedVolume(name="f" * 64, service="db", target="/db", has_data=True)]
     claim = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="f" * 64, node_id="a"))
 
-    assert titles(holders="b", unnamed=unnamed) == ["db has left data in a volume without a name"]
+    assert titles(holders="b", unnamed=unnamed) == ["db has left data in an anonymous volume"]
     assert titles(claim, holders="b", unnamed=unnamed) == []
