@@ -73,6 +73,25 @@ async def test_commands_need_neither_variables_nor_files(shop):
 
 
 @story
+async def test_run_keeps_the_deployed_values_of_variables_that_are_not_set(shop):
+    shop.services["web"]["environment"] = {"URL": "db://me:${SHOP_PASSWORD}@db"}
+    shop.write(**{".env": "SHOP_PASSWORD=hush"})
+    await shop.up()
+    shop.write(**{".env": ""})
+
+    assert "not set here: SHOP_PASSWORD" in await shop.compose(*RUN[:3], "web", "1")
+    assert last_one_off(shop).spec.container_spec.env == ["URL=db://me:hush@db"]
+    assert "brings them" not in await shop.compose("restart", "web")
+
+    shop.services["web"]["environment"] = ["SHOP_PASSWORD"]
+    shop.write(**{".env": "SHOP_PASSWORD=hush"})
+    await shop.up()
+    shop.write(**{".env": ""})
+    await shop.compose(*RUN[:3], "web", "1")
+    assert last_one_off(shop).spec.container_spec.env == ["SHOP_PASSWORD=hush"]
+
+
+@story
 async def test_run_has_the_edits_and_changes_no_service(shop):
     before = {service.id: service.spec_version.index for service in shop._view.services}
     shop.write(**{"web.conf": "two"})
@@ -104,6 +123,9 @@ async def test_run_starts_the_dependencies_of_a_service_that_is_not_deployed(sho
     await shop.compose(*RUN, "tool")
     assert shop.started == ["db", "tool"]
 
+    await shop.compose("down")
+    assert "a second server beside shop_db" in await shop.compose(*RUN, "tool", "postgres")
+    assert last_one_off(shop).spec.container_spec.mounts[0].read_only
     assert last_one_off(shop).node_id == shop.tasks("db")[0].node_id
     assert [service.spec.name for service in shop._view.services] == ["shop_db"]
     assert await shop.world.until(lambda: not any(task.one_off for task in shop._view.tasks), 30)

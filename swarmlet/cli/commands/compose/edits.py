@@ -88,23 +88,33 @@ def bring_files(
 def translate_with(
     client: Client, keys: Collection[str], adapt: Callable[[Application], None] = lambda _: None
 ) -> tuple[Application, Translation, Swarm]:
-    """Translates the project with these services, as `up` does. Raises SwarmletError.
+    """Translates the project with these services, as `up` does. Raises SwarmletError and CliError.
 
     What becomes of a folder depends on all that mount it. So the others count too, unless they have errors.
     """
     swarm = read_swarm(client, project.name())
 
-    def attempt(selected: Collection[str]) -> tuple[Application, Translation, Swarm]:
+    def attempt(selected: Collection[str]) -> tuple[Application, Translation]:
         application = project.read([*selected])
         adapt(application)
         application.project.findings.check()
-        return application, translate(application, swarm.deployed), swarm
+        return application, translate(application, swarm.deployed)
 
     whole = project.read(())
     try:
-        return attempt({*whole.project.section("services"), *_keys_of(whole, swarm.services), *keys})
+        application, translation = attempt(
+            {*whole.project.section("services"), *_keys_of(whole, swarm.services), *keys}
+        )
     except SwarmletError:
-        return attempt(keys)
+        application, translation = attempt(keys)
+    deployed = {service.spec.name: service.spec for service in swarm.services}
+    specs = (translation.stack.services[key] for key in keys)
+    written = (application.project.section("services")[key].get("environment", {}) for key in keys)
+    passed_on = {name for environment in written for name, value in environment.items() if value is None}
+    unset = ", ".join(sorted({*application.project.variables.missing, *passed_on}))
+    if unset and any(_lacks_values(spec, deployed[spec.name]) for spec in specs if spec.name in deployed):
+        raise CliError(f"they need variables that are not set here: {unset}")
+    return application, translation, swarm
 
 
 def store_objects(client: Client, plan: Plan, state: State) -> None:
@@ -143,9 +153,7 @@ def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
         state = result_of(read_state(cluster_of(client), stack))
         plan = make_plan(stack, state)
     except (SwarmletError, CliError) as error:
-        click.echo(
-            f"Using what is deployed, since the project's files cannot be: {first_line(error)}", err=True
-        )
+        click.echo(f"Using what is deployed, without a look at the files: {first_line(error)}", err=True)
         return None
     inline = _inline_objects(application)
     kinds = {change.key: sorted({*_differences(change, inline)}) for change in plan.services}
@@ -156,6 +164,25 @@ def _keys_of(application: Application, services: Sequence[pb.Service]) -> list[s
     names = {service.spec.name for service in services}
     keys = (*application.project.section("services"), *application.inactive)
     return [key for key in keys if service_name(application.origin.name, key) in names]
+
+
+def _lacks_values(spec: pb.ServiceSpec, deployed: pb.ServiceSpec) -> bool:
+    """Whether a value is the deployed one with parts left out, as happens with variables that are not set."""
+
+    def texts(of: pb.ServiceSpec) -> dict[str, str]:
+        container = of.task_template.container_spec
+        return {
+            **dict(entry.partition("=")[::2] for entry in container.env),
+            **{mount.target: mount.source for mount in container.mounts},
+            "": " ".join([*container.command, *container.args]),
+        }
+
+    def is_part(text: str, whole: str) -> bool:
+        left = iter(whole)
+        return text != whole and all(character in left for character in text)
+
+    before = texts(deployed)
+    return any(is_part(text, before.get(name, text)) for name, text in texts(spec).items())
 
 
 def _inline_objects(application: Application) -> set[str]:

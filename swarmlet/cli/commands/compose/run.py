@@ -71,13 +71,14 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
                 raise
             warn([f"WARNING: running {key} as it is deployed, NOT as the files have it: {first_line(error)}"])
     spec = request.service_spec if request.HasField("service_spec") or deployed is None else deployed.spec
-    _protect_data(client, request, spec, services, level, is_allowed=given["allow_data_loss"])
+    _protect_data(client, request, spec, level, is_allowed=given["allow_data_loss"])
     return Connection(client, request).run()
 
 
 def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed: bool) -> pb.ServiceSpec:
     """Gives the swarm what the task needs: image, networks, files and dependencies. Returns its spec."""
     application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
+    warn(project.warnings_of(application.project))
     stack = replace(translation.stack, is_project=True)
     stack = replace(stack, resolutions={}) if given["pull"] else stack
     flags = {
@@ -202,13 +203,13 @@ def _protect_data(
     client: Client,
     request: pb.RunTaskRequest,
     spec: pb.ServiceSpec,
-    services: Sequence[pb.Service],
     level: int,
     *,
     is_allowed: bool,
 ) -> None:
     """Makes the data read-only if the task would be a second server on it."""
-    tasks = client.find(pb.Task, stack_filter(project.name()))
+    own = stack_filter(project.name())
+    services, tasks = client.find(pb.Service, own), client.find(pb.Task, own)
     active = {task.service_id for task in tasks if not task.one_off and not is_terminal(task.status.state)}
     data = storages(spec.task_template)
     places = {storage.place for storage in data}
