@@ -6,6 +6,7 @@ They are long, so their files start first. `tools/check_suites.py` fails a run o
 DATA_STORIES = (
     "tests/network/test_data_safety.py",
     "tests/examples/test_django.py",
+    "tests/twin",
     "tests/deploy/test_migration.py",
 )
 """Files or directories, the longest first. Tests in them that are marked `slow` do not count."""
