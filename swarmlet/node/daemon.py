@@ -17,12 +17,7 @@ import structlog
 
 from swarmlet import __version__
 from swarmlet.api import pb
-from swarmlet.api.errors import (
-    FailedPrecondition,
-    SwarmletError,
-    Unavailable,
-    UnknownOutcome,
-)
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
 from swarmlet.ca import unlockkey
 from swarmlet.ca.identity import Identity
@@ -30,13 +25,13 @@ from swarmlet.ca.root import RootCA
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
 from swarmlet.node import manager_loader
+from swarmlet.node.address_watch import save_if_moved, watch_address
 from swarmlet.node.clients.engine_api import serve_docker_clients
 from swarmlet.node.clients.lazydashboard import LazyDashboard
 from swarmlet.node.clients.localswarm import serve_socket
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import containers_left_warning
 from swarmlet.node.host import advertise
-from swarmlet.node.host.address_watch import save_if_moved, watch_address
 from swarmlet.node.host.networks import clear_host, require_balancer
 from swarmlet.node.host.runtimes import decide, describe_choice, engine_in_use, existing_choice, make_runtime
 from swarmlet.node.logs import configure_logging
@@ -243,7 +238,7 @@ class Daemon:
             return await self._changing.run_shielded(self._force_new_cluster(request))
         async with self._outside_a_swarm():
             await manager_loader.load()
-            from swarmlet.node.manager import swarm_init
+            from swarmlet.node import swarm_init
 
             listen = advertise.requested_listen_address(request.listen_addr, self._config)
             address = self._advertise(request.advertise_addr, listen)
@@ -368,8 +363,9 @@ class Daemon:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._membership_lock():
             swarm, manager = self._managing()
+            from swarmlet.node import swarm_init
             from swarmlet.node.backup import recovery
-            from swarmlet.node.manager import quorum_warnings, swarm_init
+            from swarmlet.node.manager import quorum_warnings
 
             before = swarm.membership
             advertise_addr, listen = request.advertise_addr, advertise.listen_address(before, self._config)
@@ -437,8 +433,8 @@ class Daemon:
         """Creates a swarm from a backup, with this node as its only manager."""
         async with self._outside_a_swarm():
             await manager_loader.load()
+            from swarmlet.node import swarm_init
             from swarmlet.node.backup import recovery
-            from swarmlet.node.manager import swarm_init
 
             first, state = await recovery.received(requests)
             advertise.check_data_path(first.data_path_addr)

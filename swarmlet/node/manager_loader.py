@@ -17,7 +17,7 @@ from swarmlet.api.errors import FailedPrecondition
 _MODULES = (
     "swarmlet.node.manager.manager",
     "swarmlet.node.backup.recovery",
-    "swarmlet.node.manager.swarm_init",
+    "swarmlet.node.swarm_init",
     "swarmlet.node.backup.repair",
     "swarmlet.node.manager.quorum_warnings",
     "swarmlet.node.metrics.managers",

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from swarmlet.api import pb
 from swarmlet.ca.root import RootCA
-from swarmlet.node.manager.swarm_init import first_manager, until_usable
+from swarmlet.node.swarm_init import first_manager, until_usable
 from swarmlet.store.store import Transaction
 from tests.builders import NOW, a_node, make_store
 
