@@ -40,7 +40,10 @@ _STANDINGS = {
 }
 
 
-NOT_YET, NO_NETWORK, NO_NODES, VOLUME = "not_yet", "network", "no_nodes", "volume"
+NOT_YET = "not_yet"
+NO_NETWORK = "network"
+NO_NODES = "no_nodes"
+VOLUME = "volume"
 NODE_DOWN = "node_down"
 
 Check = Callable[[NodeInfo], Collection[str]]
@@ -229,7 +232,9 @@ def _current_volumes(task: pb.Task) -> Check | None:
 def _resources(task: pb.Task) -> Check | None:
     """Checks that what the task reserves is not reserved by others."""
     reserved = task.spec.resources.reservations
-    nano_cpus, memory_bytes, generic = reserved.nano_cpus, reserved.memory_bytes, wanted_by(task)
+    nano_cpus = reserved.nano_cpus
+    memory_bytes = reserved.memory_bytes
+    generic = wanted_by(task)
 
     def check(account: NodeInfo) -> Collection[str]:
         missing = []

@@ -114,7 +114,8 @@ class Inventory:
         Also calls `changed` for configuration-only networks, which the description lists too.
         `connected` runs after the first listing of each connection to the engine.
         """
-        self._is_listed, self._changed = asyncio.Event(), changed
+        self._is_listed = asyncio.Event()
+        self._changed = changed
         while True:
             try:
                 events = self._engine.events({"type": ["volume", "network"], "event": _EVENTS})
@@ -148,7 +149,8 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
         if not ANONYMOUS.fullmatch(volume["Name"])
         and is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options")))
     ]
-    inventory, size_bytes = _unnamed(volumes), 0
+    inventory = _unnamed(volumes)
+    size_bytes = 0
     for name, mark in sorted(found, key=lambda each: (each[1] is None, each[0])):
         size_bytes += len(name) + 2 + (mark.ByteSize() if mark is not None else 0)
         if size_bytes > NAMES_BYTES_MAX:

@@ -113,7 +113,8 @@ class ProjectFolders:
         result = [mount for mount in mounts if mount["Target"] not in saved]
         holders = {}
         for mount in (mount for mount in mounts if mount["Target"] in saved):
-            name, target = mount["Source"], mount["Target"]
+            name = mount["Source"]
+            target = mount["Target"]
             volume = await self._engine.call(APIClient.create_volume, name, labels={FOLDER_LABEL: ""})
             file = Path(volume["Mountpoint"], saved[target])
             async with self._lock:
@@ -127,7 +128,8 @@ class ProjectFolders:
         """Prepares the folders of a task that starts, or has run before the daemon. Raises like `give`."""
         directories = _directories(container) if task.spec.container_spec.mounts else {}
         mounts = [mount for mount in local_mounts(task.spec) if mount.source in directories]
-        folders, kept = list(filter(is_folder, mounts)), self._kept(task)
+        folders = list(filter(is_folder, mounts))
+        kept = self._kept(task)
         if mounts:
             self._mounted[task.id] = directories
         if not (folders or (mounts and kept is not None and kept.exists())):
@@ -137,7 +139,10 @@ class ProjectFolders:
             if len(self._deployed) > _DEPLOYED_MAX:
                 self._deployed = {key: at for key, at in self._deployed.items() if key[0] in self._users}
             for mount in folders:
-                configs, key = _configs(task, mount), (mount.source, task.service_name)
+                configs = _configs(task, mount)
+                key = (mount.source, task.service_name)
+                # Only other files make a new deployment. A task that merely restarts must not count as the
+                # newest, or its files would replace those that another service has deployed since.
                 if key not in self._deployed or self._deployed[key][0] != configs:
                     self._deployed[key] = configs, task.created_at.ToNanoseconds()
                 self._users.setdefault(mount.source, {})[task.id] = _User(
@@ -171,18 +176,21 @@ class ProjectFolders:
 
     async def watch(self) -> None:
         """Reports the first write to each folder of a running task, until it is cancelled."""
-        clock, took = asyncio.get_running_loop().time, 0.0
+        clock = asyncio.get_running_loop().time
+        took = 0.0
         while True:
             await asyncio.sleep(pause_after(took))
             mounted = {name: each[name] for each in self._mounted.values() for name in each}
-            reports, began = (await self._inventory.current()).folders if mounted else (), clock()
+            reports = (await self._inventory.current()).folders if mounted else ()
+            began = clock()
             for name in [each.name for each in reports if not each.is_written and each.name in mounted]:
                 if (await asyncio.to_thread(self._inventory.folder(mounted[name]).report, name)).is_written:
                     await self._report()
             took = clock() - began
 
     async def _owner(self, container: Mapping[str, Any]) -> tuple[int, int] | None:
-        ids, root = await user_ids(self._engine, container), (await self._confinement()).root_ids
+        ids = await user_ids(self._engine, container)
+        root = (await self._confinement()).root_ids
         return ids and (root[0] + ids[0], root[1] + ids[1])
 
     async def _report(self) -> None:
@@ -191,11 +199,14 @@ class ProjectFolders:
             await asyncio.wait_for(self._inventory.refresh(), _REPORT_SECONDS)
 
     async def _leave(self, name: str, task_id: str) -> None:
+        """Forgets a folder's user. If the folder had that task's files, it gets those of the next newest."""
         users = self._users[name]
         ended = users.pop(task_id)
         if not users:
             del self._users[name]
-        elif ended > (newest := max(users.values())) and ended.configs != newest.configs:
+            return
+        newest = max(users.values())
+        if ended > newest and ended.configs != newest.configs:
             try:
                 await asyncio.to_thread(self._lay, name)
             except OSError as error:
@@ -210,11 +221,17 @@ class ProjectFolders:
             raise OSError(f"{file} is no regular file, and cannot be mounted at {target}: remove it")
 
     def _fill(self, mounts: list[pb.Mount], directories: Mapping[str, Path], kept: Path | None) -> None:
+        """Puts the project's files into the folders, and brings in data that a changed mount would hide.
+
+        A new mount inside a folder covers what tasks have written at that place. And a task of an earlier
+        release has written to a directory of its own, which the node has `kept`.
+        """
         for mount in filter(is_folder, mounts):
             self._lay(mount.source)
         # Inner mounts first: they take their part of what outer ones have, and of what was kept.
         for mount in sorted(mounts, key=lambda mount: mount.target, reverse=True):
-            folder, target = self._inventory.folder(directories[mount.source]), PurePosixPath(mount.target)
+            folder = self._inventory.folder(directories[mount.source])
+            target = PurePosixPath(mount.target)
             if name := mount.volume_options.labels.get(FILE_LABEL):
                 if kept is not None and not mount.read_only:
                     folder_copies.hand_over_file(kept, mount.target, folder, name)
@@ -237,7 +254,9 @@ class ProjectFolders:
             folder.lay(newest.files, mount_points, owner, origin_of(newest.files), newest.mounted_file)
 
     def _keep_copies(self, task: pb.Task, container: Mapping[str, Any]) -> None:
-        created, kept = deepcopy(task.running_since), self._kept(task)
+        """Keeps what the task has written to its own directories and files, which are removed with it."""
+        created = deepcopy(task.running_since)
+        kept = self._kept(task)
         if container:
             created.FromJsonString(container["Created"])
         unpacked_ns = range(task.created_at.ToNanoseconds() - _CLOCK_SLACK_NS, created.ToNanoseconds())
