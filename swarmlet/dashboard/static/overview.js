@@ -54,7 +54,7 @@ function Facts() {
     <${Fact} to="/nodes?filter=manager" name="Managers" value="${managers.filter((each) => each.reachable).length} of ${managers.length}"
       note=${standing.value?.leader ? `led by ${nameOf("node", standing.value.leader)}` : "without a leader"} />
     <${Fact} to="/nodes" name="Used by tasks" value=${used || !running ? `${Math.round(cpu / cpus) || 0} %` : "…"}
-      note=${`of ${count(cpus, "CPU")}${used ? `, and ${bytes(used)} of memory` : ""}`} />
+      note=${`of ${count(cpus, "CPU")}${used ? `, ${bytes(used)} RAM` : ""}`} />
   </div>`;
 }
 
