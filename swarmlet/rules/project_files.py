@@ -7,6 +7,8 @@ a writable file: its volume is a folder with that file alone.
 
 from __future__ import annotations
 
+import hashlib
+import os
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -35,6 +37,8 @@ PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"}
 """Files that a folder may have and still count as empty."""
 BYTECODE: Final = "__pycache__"
 """Python makes it again from the files beside it, so it is never data."""
+RECORD: Final = ".swarmlet-files"
+"""In the volume of a folder: the FolderRecord that says which of its entries are the project's."""
 FOLDER_LABEL: Final = "io.swarmlet.folder"
 """On the volume of a folder that gets the project's files."""
 FILE_LABEL: Final = "io.swarmlet.folder.file"
@@ -43,6 +47,11 @@ DATA_LABEL: Final = "io.swarmlet.folder.data"
 """On the volume of a folder that gets none, if it lies in another or is for a user; that user."""
 COPIES_LABEL: Final = "io.swarmlet.folder.copies"
 """On a container whose writable folders were listed as only files: what it writes there is not kept."""
+
+
+def path_key(path: str) -> str:
+    """The digest that stands for a path in a folder's record. The path begins with a slash."""
+    return hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
 
 
 def is_project_file(file: pb.FileTarget) -> bool:

@@ -24,6 +24,7 @@ NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 """The name that an engine gives a volume without one."""
 
+_IMPORT_SUFFIX = ".swarmlet-import"
 _NAMES_MAX = 20
 _NOT_ON_A_DISK = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|fuse\..*|9p|virtiofs|tmpfs")
 _OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
@@ -48,6 +49,12 @@ def is_path(name: str) -> bool:
 def describe_claimed(name: str) -> str:
     """Returns a text like "volume data" or "path /srv/db"."""
     return f"{'path' if is_path(name) else 'volume'} {name}"
+
+
+def import_name(name: str) -> str:
+    """Returns the volume that `compose import` fills and verifies, before this one or this path gets data."""
+    stem = f"path-{id_from('path', name)}" if is_path(name) else name
+    return stem[: NAME_LENGTH_MAX - len(_IMPORT_SUFFIX)] + _IMPORT_SUFFIX
 
 
 def expected_node_id(hostname: str) -> str:

@@ -25,9 +25,8 @@ from typing import BinaryIO, NamedTuple
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, UNPACKED_BYTES_MAX
+from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, RECORD, UNPACKED_BYTES_MAX, path_key
 
-RECORD = ".swarmlet-files"
 CONFLICTS_MAX = 50
 KEPT_NAMES_MAX = 5
 """Few, since they may be names of uploads, and a server may serve the record."""
@@ -232,9 +231,10 @@ class _Overlay:
     def merge(self, folder: int, path: str, entry: _Entry | None = None) -> None:
         """Brings the open directory up to date; `entry` is the project's, unless it has dropped it."""
         if (entry := entry if path else self._project[""]["."]) is not None:
-            self._give(folder, ".", is_new=path_key(path) not in self._laid)
-            if entry.version != self._laid.get(path_key(path)):
-                os.fchmod(folder, stat.S_IMODE(entry.mode))
+            if path_key(path) not in self._before.imported:
+                self._give(folder, ".", is_new=path_key(path) not in self._laid)
+                if entry.version != self._laid.get(path_key(path)):
+                    os.fchmod(folder, stat.S_IMODE(entry.mode))
             self.record.laid.append(entry.version)
         present, wanted = set(os.listdir(folder)), self._project.get(f"{path}/", {})
         for name in sorted(present | wanted.keys()):
@@ -274,6 +274,10 @@ class _Overlay:
                 if not found:
                     self._laid.pop(path_key(path), None)
                 self.merge(folder, path, new)
+            return
+        if not wants_folder and found and path_key(path) in self._before.imported:
+            # It counts as a task's change of the project's present version.
+            self.record.laid.append(new.version)
             return
         if not wants_folder and new.version in self.changed and (is_own or self._is_removed(found, path)):
             self._install(self._staging / new.version, parent, name)
@@ -393,11 +397,6 @@ def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat
                         yield from _files(inner, f"{path}/{entry.name}")
                 elif stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
                     yield folder, entry.name, f"{path}/{entry.name}", found
-
-
-def path_key(path: str) -> str:
-    """The digest that stands for a path in the record. The path begins with a slash."""
-    return hashlib.sha256(os.fsencode(path)).hexdigest()[_KEY]
 
 
 def _folder_fingerprint(path: str) -> str:

@@ -22,8 +22,8 @@ from swarmlet.rules.project_files import (
     GIT_HEADER,
     TRACKED,
     UNPACKED_BYTES_MAX,
+    path_key,
 )
-from swarmlet.runtime.folder_files import path_key
 
 _TAR_BYTES_MAX = UNPACKED_BYTES_MAX + ENTRIES_MAX * 4096
 """With the headers of the entries."""

@@ -69,9 +69,7 @@ def _plan(
             )
         if all(each == names for each in used) or (not holders and set.intersection(*used)):
             continue  # the first task's choice holds for all
-        candidates = [
-            node for node in nodes if (node.id in holders if holders else _is_eligible(node, group))
-        ]
+        candidates = [node for node in nodes if (node.id in holders if holders else is_eligible(node, group))]
         if candidates:
             node = min(candidates, key=lambda node: (load[node.id], node.id))
             claims |= dict.fromkeys(sorted(names - known), node)
@@ -105,7 +103,8 @@ def _groups(specs: Iterable[pb.ServiceSpec], paths: Set[str]) -> list[list[pb.Se
     return [members for _, members in groups]
 
 
-def _is_eligible(node: pb.Node, group: Sequence[pb.ServiceSpec]) -> bool:
+def is_eligible(node: pb.Node, group: Sequence[pb.ServiceSpec]) -> bool:
+    """Whether the node can run all these services now."""
     return (
         node.status.state == pb.NODE_STATE_READY
         and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE

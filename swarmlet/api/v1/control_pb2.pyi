@@ -2187,7 +2187,9 @@ class RestoreVolumeRequest(_message.Message):
     origin: _builtins.str
     """As BackupSnapshot.node; empty: the hostname of `node`."""
     kept_name: _builtins.str
-    """Instead of a backup: the volume in which an earlier restore has kept the former data."""
+    """Instead of a backup: the volume in which an earlier restore has kept the former data.
+    From feature level 6 on also the one that "compose import" has filled; `name` may then be a path.
+    """
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp:
         """Absent: the newest snapshot."""
@@ -2507,6 +2509,7 @@ class ClaimVolumeRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     EXPECTED_HOSTNAME_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     name: _builtins.str
     replica: _builtins.int
@@ -2517,6 +2520,10 @@ class ClaimVolumeRequest(_message.Message):
     """Also if the volume is claimed for another node, only other nodes have it, or this copy is superseded."""
     expected_hostname: _builtins.str
     """In place of `node`: a host that has the volume, and is still to join. The claim then follows it."""
+    @_builtins.property
+    def owner(self) -> _objects_pb2.UnnamedVolume:
+        """Of an imported volume without a name: the slot whose tasks mount it, and where. From feature level 6 on."""
+
     def __init__(
         self,
         *,
@@ -2526,10 +2533,11 @@ class ClaimVolumeRequest(_message.Message):
         node: _builtins.str = ...,
         force: _builtins.bool = ...,
         expected_hostname: _builtins.str = ...,
+        owner: _objects_pb2.UnnamedVolume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_hostname", b"expected_hostname", "force", b"force", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_hostname", b"expected_hostname", "force", b"force", "name", b"name", "node", b"node", "operation_id", b"operation_id", "owner", b"owner", "replica", b"replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

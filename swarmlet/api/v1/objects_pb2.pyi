@@ -1215,6 +1215,7 @@ class FolderRecord(_message.Message):
     TRACKED_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
+    IMPORTED_FIELD_NUMBER: _builtins.int
     uid: _builtins.int
     gid: _builtins.int
     has_files: _builtins.bool
@@ -1248,6 +1249,12 @@ class FolderRecord(_message.Message):
     def left(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What was laid once, and is kept: the project may replace it, but not remove it."""
 
+    @_builtins.property
+    def imported(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Until the first overlay after "compose import": digests of the project's paths that came from the old
+        server, and stay as they are.
+        """
+
     def __init__(
         self,
         *,
@@ -1265,10 +1272,11 @@ class FolderRecord(_message.Message):
         tracked: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.str = ...,
         left: _abc.Iterable[_builtins.str] | None = ...,
+        imported: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "generation", b"generation", "gid", b"gid", "has_files", b"has_files", "kept", b"kept", "kept_count", b"kept_count", "laid", b"laid", "left", b"left", "mount_points", b"mount_points", "pending", b"pending", "tracked", b"tracked", "uid", b"uid", "unrecorded", b"unrecorded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_count", b"conflict_count", "conflicts", b"conflicts", "generation", b"generation", "gid", b"gid", "has_files", b"has_files", "imported", b"imported", "kept", b"kept", "kept_count", b"kept_count", "laid", b"laid", "left", b"left", "mount_points", b"mount_points", "pending", b"pending", "tracked", b"tracked", "uid", b"uid", "unrecorded", b"unrecorded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,6 +24,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "compose build": "--pull web",
     "compose cp": "web:/app/report.csv .",
     "compose exec": "web sh",
+    "compose import": "ssh://root@192.0.2.10",
     "compose ls": "",
     "compose pull": "",
     "compose restart": "web",

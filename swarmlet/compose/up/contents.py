@@ -26,6 +26,7 @@ from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRAC
 from swarmlet.util.plurals import counted
 
 REMOVE_FLAG = "--remove-untracked"
+HOW_TO_IMPORT = '"swarmlet compose import" brings the data from where Docker Compose ran'
 NAMES_MAX = 50
 _LIBRARIES = frozenset({"node_modules", "vendor", "site-packages"})
 """Their folders named `data`, and their databases, are parts of programs."""
@@ -90,7 +91,7 @@ class Contents:
             yield (
                 f"NOT sent, since it looks like this computer's data: {self._names(self._withheld, 10)}. "
                 f"If it belongs to the project, add it to git, or list it below {EXTENSION}.files"
-            )
+            ) + ("" if self._deployed else f". {HOW_TO_IMPORT}")
         if self._kept:
             reason = self._sources.git_failures.get(self._source, "git is not known to have tracked them")
             way = f". {REMOVE_FLAG} removes them" if not all(map(self._is_like_data, self._kept)) else ""

@@ -39,18 +39,24 @@ class Checkout:
         """
         if not contents:
             return set()
-        options = ("--raw", "--no-abbrev", "--no-renames", "--relative", "--format=", "--no-show-signature")
         names = b"\0".join(os.fsencode(path.relative_to(self.folder)) for path in contents)
         try:
-            words = _git(self.folder, "log", "-z", *options, "--", ".")
+            blobs = committed_blobs(self.folder)
             ignored = _git(self.folder, "check-ignore", "-z", "--stdin", stdin=names)
         except GitFailed:
             return set()
-        blobs: dict[Path, set[str]] = {}
-        for change, name in zip(words[::2], words[1::2], strict=False):
-            blobs.setdefault(self.folder / name, set()).update(change.split()[2:4])
-        found = {path for path, data in contents.items() if _blob_ids(data) & blobs.get(path, set())}
+        found = {path for path, data in contents.items() if blob_ids(data) & blobs.get(path, set())}
         return found - {self.folder / name for name in ignored}
+
+
+def committed_blobs(folder: Path) -> dict[Path, set[str]]:
+    """Returns the ids of all contents that each file in the folder has had in a commit. Raises GitFailed."""
+    options = ("--raw", "--no-abbrev", "--no-renames", "--relative", "--format=", "--no-show-signature")
+    words = _git(folder, "log", "-z", *options, "--", ".")
+    blobs: dict[Path, set[str]] = {}
+    for change, name in zip(words[::2], words[1::2], strict=False):
+        blobs.setdefault(folder / name, set()).update(change.split()[2:4])
+    return blobs
 
 
 def find_checkout(folder: Path, project: Path) -> Checkout | None:
@@ -70,7 +76,7 @@ def _repository(folder: Path) -> Path | None:
     return next((each for each in (real, *real.parents) if os.path.lexists(each / ".git")), None)
 
 
-def _blob_ids(data: bytes) -> set[str]:
+def blob_ids(data: bytes) -> set[str]:
     blob = b"blob %d\0%b" % (len(data), data)
     return {hashlib.sha1(blob, usedforsecurity=False).hexdigest(), hashlib.sha256(blob).hexdigest()}
 

@@ -11,14 +11,14 @@ import stat
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
 from swarmlet.compose.up.archive import Archive, pack, read_member
-from swarmlet.compose.up.contents import Contents, listed
+from swarmlet.compose.up.contents import HOW_TO_IMPORT, Contents, listed
 from swarmlet.compose.up.deployed import SOURCE_LABEL, Deployed
 from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.names import object_name, service_name
@@ -35,6 +35,13 @@ from swarmlet.rules.project_files import (
 from swarmlet.rules.storage import is_data_path
 from swarmlet.rules.volumes import is_local
 from swarmlet.util.plurals import counted
+
+
+class Source(NamedTuple):
+    path: Path
+    """On this computer."""
+    relative: str
+    """To the project's folder."""
 
 
 class Mounts:
@@ -66,6 +73,12 @@ class Mounts:
         self._home = Path(application.origin.variables.get("HOME", "~"))
         self.volumes: dict[str, Any] = {}
         self.configs: dict[str, Any] = {}
+        self.sources: dict[str, Source] = {}
+        """By volume: the path of the project that it stands for."""
+        self.copied = [
+            self._relative(path) for path, kind in self._sources.kinds.items() if kind is Kind.FILES
+        ]
+        """The paths of the project of which each task gets a copy."""
         self.lines: list[str] = []
         """For the user: what became of each mount."""
         self.notices: dict[str, list[str]] = {}
@@ -161,7 +174,8 @@ class Mounts:
             if not path.exists() or folders.is_empty(path):
                 return line
         advice = "" if path in self._sources.chosen else f" (list what is no data below {EXTENSION}.files)"
-        return f"{line}. What the folder has here is NOT sent{advice}"
+        way = "" if name in self._deployed.volumes else f". {HOW_TO_IMPORT}"
+        return f"{line}. What the folder has here is NOT sent{advice}{way}"
 
     def _describe_writes(self, service: str, mount: Mount) -> str:
         source = Path(mount["source"])
@@ -206,7 +220,9 @@ class Mounts:
         return {DATA_LABEL: owner} if owner or is_inner else {}
 
     def _volume(self, mount: Mount, labels: Mapping[str, str]) -> Mount:
-        name = self._sources.volume_name(Path(mount["source"]))
+        path = Path(mount["source"])
+        name = self._sources.volume_name(path)
+        self.sources[name] = Source(path, self._relative(path))
         self.volumes[f"/{name}"] = {"name": name}
         # For data, copying the image's content gives the volume the owner that its program needs.
         options = {"labels": labels, "nocopy": FOLDER_LABEL in labels}

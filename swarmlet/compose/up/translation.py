@@ -22,7 +22,7 @@ from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.mounts import Mounts
+from swarmlet.compose.up.mounts import Mounts, Source
 from swarmlet.compose.up.names import dns_name, object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.service import (
@@ -52,6 +52,10 @@ class Translation:
     """By volume: the paths of the databases among the project's files."""
     missing_volumes: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """By service: the external volumes that no node has."""
+    sources: Mapping[str, Source] = field(default_factory=dict)
+    """By volume: the path of the project that it stands for."""
+    copied: Sequence[str] = ()
+    """The paths of the project of which each task gets a copy."""
 
     def notices_of(self, keys: Iterable[str]) -> list[str]:
         """Those of these services, each once."""
@@ -62,7 +66,7 @@ class Translation:
         if missing := sorted({name for key in keys for name in self.missing_volumes.get(key, ())}):
             raise FailedPrecondition(
                 f"external volume {', '.join(missing)} not found on any node. Bring its data with "
-                f'"swarmlet volume import", or run "docker volume create {missing[0]}" on a node for an '
+                f'"swarmlet compose import", or run "docker volume create {missing[0]}" on a node for an '
                 "empty one. Nothing was changed"
             )
 
@@ -115,7 +119,14 @@ def translate(
     )
     ignored_keys = sorted({*ignored, *project.findings.ignored})
     return Translation(
-        stack, mounts.lines, ignored_keys, mounts.notices, mounts.databases, mounts.missing_volumes
+        stack,
+        mounts.lines,
+        ignored_keys,
+        mounts.notices,
+        mounts.databases,
+        mounts.missing_volumes,
+        mounts.sources,
+        mounts.copied,
     )
 
 

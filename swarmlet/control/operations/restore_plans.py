@@ -16,7 +16,7 @@ from swarmlet.control.resources.volumes import copies_of, key_of
 from swarmlet.rules.backups.databases import DATABASES, can_load
 from swarmlet.rules.backups.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey
+from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, import_name
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
 
@@ -123,11 +123,11 @@ def plan_load(
 
 
 def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, own_id: str) -> Plan:
-    """Plans to give a volume the data that an earlier restore has kept."""
+    """Plans to give a volume the data that an earlier restore has kept, or that an import has verified."""
     name = request.kept_name
     if request.HasField("at") or request.origin:
         raise InvalidArgument("--from takes no backup, so it cannot be combined with --at or --origin")
-    if not is_kept_name(name, key.name):
+    if not is_kept_name(name, key.name) and name != import_name(key.name):
         raise InvalidArgument(
             f"--from needs the former data that a restore has kept, {key.name}.superseded-TIME in "
             f'"swarmlet volume ls". For a copy on another node, use "swarmlet volume claim --force"'

@@ -15,7 +15,7 @@ from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving
+from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
@@ -126,7 +126,7 @@ def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
 def kept_name(name: str, now: datetime) -> str:
     """Returns the name for the data that a node had in a volume before it was replaced."""
     suffix = f".superseded-{now:%Y%m%d-%H%M%S}"
-    return name[: NAME_LENGTH_MAX - len(suffix)] + suffix
+    return (name if is_path(name) else name[: NAME_LENGTH_MAX - len(suffix)]) + suffix
 
 
 def is_kept_name(candidate: str, name: str) -> bool:

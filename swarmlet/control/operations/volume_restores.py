@@ -37,12 +37,12 @@ from swarmlet.control.operations.volume_moves import (
 )
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.control.resources.volumes import check_not_moving, copies_of, key_of
+from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
 from swarmlet.rules.backups.coverage import inner_volumes
 from swarmlet.rules.backups.databases import DATABASES, can_load
 from swarmlet.rules.backups.jobs import REHEARSAL
 from swarmlet.rules.backups.layout import DUMP, SCRATCH_SUFFIX, VOLUME, volume_path
-from swarmlet.rules.volumes import VolumeKey, is_moving, local_mounts
+from swarmlet.rules.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -77,7 +77,8 @@ class Restores:
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
         """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
         view = self.store.view
-        key = key_of(request.name, request.replica)
+        is_import = request.kept_name == import_name(request.name)
+        key = (claim_key if is_import else key_of)(request.name, request.replica)
         if request.kept_name:
             yield await self._undo_restore(plan_return(view, key, request, own_id))
             return
@@ -345,16 +346,16 @@ class Restores:
         for key in plan.keys:
             name = key.name
             mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
-            install = pb.VolumeInstall(
-                filled=plan.source(key), kept_as=kept_name(name, self.now()), mark=mark
-            )
+            # The files in a path without a claim may be anybody's, so the node does not move them aside.
+            kept_as = "" if is_path(name) else kept_name(name, self.now())
+            install = pb.VolumeInstall(filled=plan.source(key), kept_as=kept_as, mark=mark)
             call = pb.VolumeCall(name=name, install=install)
             await run_to_completion(complete_call(view, self.agents, plan.node.id, call))
             kept += await self._kept(plan.node.id, install.kept_as, was_current=True)
         return kept
 
     async def _kept(self, node_id: str, name: str, *, was_current: bool) -> list[pb.Volume]:
-        exists = (await self._inspect(node_id, name)).exists
+        exists = bool(name) and (await self._inspect(node_id, name)).exists
         hostname = self.store.view.hostname(node_id)
         return [pb.Volume(name=name, hostname=hostname, is_current=was_current)] if exists else []
 

@@ -79,7 +79,8 @@ class Volumes(ControlBase):
                 for name in sorted({task.service_name for task in elsewhere})
             ]
             marks = marks_of(view, key.name, node)
-            write_claim(transaction, key, node, has_data=True)
+            owner = request.owner if request.HasField("owner") else None
+            write_claim(transaction, key, node, has_data=True, owner=owner)
             written = transaction.get(pb.VolumeClaim, key.claim_id)
             if marks and written is not None:
                 with transaction.edit(written) as changed:

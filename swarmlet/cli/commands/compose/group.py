@@ -33,6 +33,11 @@ _TASKS = "swarmlet.cli.commands.compose.tasks"
 _LAZY = {
     "cp": Lazy(_TASKS, "cp", "Copy a file or folder from a service's first task, or into all its tasks"),
     "exec": Lazy(_TASKS, "exec_command", "Execute a command in a running task of a service"),
+    "import": Lazy(
+        "swarmlet.cli.commands.compose.importing.command",
+        "import_data",
+        "Bring the project's data from the server where Docker Compose ran it",
+    ),
     "run": Lazy(_TASKS, "run", "Run a command in a one-off task of a service, as the files have it"),
 }
 

@@ -19,16 +19,16 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmletError, Unavailable
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.project_files import FOLDER_LABEL, RECORD
+from swarmlet.rules.volumes import import_name, is_path
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
-from swarmlet.runtime.docker.volumes import volume_files
+from swarmlet.runtime.docker.volumes import node_paths, volume_files
 from swarmlet.runtime.docker.volumes.checks import may_write
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL
-from swarmlet.runtime.folder_files import RECORD
 from swarmlet.util.task_set import run_to_completion
 
 STAGING_LABEL = "io.swarmlet.staging"
@@ -91,7 +91,9 @@ class Transfers:
             raise FailedPrecondition(
                 f"the daemon cannot reach the engine's {root}: {error.strerror}"
             ) from error
-        if (volume := await self._engine.find(APIClient.inspect_volume, name)) is not None:
+        if is_path(name):
+            facts.exists = await asyncio.to_thread(Path(name).exists)
+        elif (volume := await self._engine.find(APIClient.inspect_volume, name)) is not None:
             facts.exists = True
             facts.size_bytes = await archives.used_bytes(_directory(volume))
             facts.labels.update(volume.get("Labels") or {})
@@ -208,6 +210,14 @@ class Transfers:
 
     async def _install(self, call: pb.VolumeCall) -> None:
         filled = await self._volume(call.install.filled)
+        if is_path(call.name):
+            listed = await self._with_true_states(await self._engine.call(APIClient.containers))
+            running = [container for container in listed if container["State"] not in _ENDED]
+            await node_paths.install(_directory(filled), Path(call.name), call.install.kept_as, running)
+            return
+        if filled["Name"] == import_name(call.name) and await self._has_same_data(call.name, filled):
+            # The import is repeated. Keeping the former data would only take room.
+            return
         for name in (call.name, call.install.filled):
             if users := [c for c in await self._containers(name) if c["State"] not in _ENDED]:
                 raise FailedPrecondition(f"volume {name} is in use by container {_name(users[0])}")
@@ -223,6 +233,12 @@ class Transfers:
             if has_data:
                 kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
         await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
+
+    async def _has_same_data(self, name: str, other: Json) -> bool:
+        volume = await self._engine.find(APIClient.inspect_volume, name)
+        if volume is None or await asyncio.to_thread(volume_files.read_mark, volume) is not None:
+            return False
+        return await archives.checksum(_directory(volume)) == await archives.checksum(_directory(other))
 
     async def _discard(self, name: str) -> None:
         try:
@@ -258,7 +274,10 @@ class Transfers:
 
     async def _containers(self, name: str) -> list[Json]:
         listed = await self._engine.call(APIClient.containers, all=True, filters={"volume": name})
-        # For a moment after its end, the list still shows a container as running.
+        return await self._with_true_states(listed)
+
+    async def _with_true_states(self, listed: list[Json]) -> list[Json]:
+        """For a moment after its end, the engine's list still shows a container as running."""
         inspected = [(entry, await self._engine.inspect(entry["Id"])) for entry in listed]
         return [{**entry, "State": found["State"]["Status"]} for entry, found in inspected if found]
 

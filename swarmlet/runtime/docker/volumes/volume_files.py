@@ -90,9 +90,10 @@ def write_record(volume: Json, record: pb.UnnamedVolume) -> None:
 
 
 def is_pinned(volume: Json) -> bool:
-    """Whether an unnamed volume belongs to a pinned service: by its record, or because it was moved here."""
+    """Whether an unnamed volume belongs to a pinned service: by its record, or because it was copied here."""
     record, _ = read_record(volume)
-    return MOVE_LABEL in (volume.get("Labels") or {}) or (record is not None and record.is_pinned)
+    labels = volume.get("Labels") or {}
+    return MOVE_LABEL in labels or IMPORT_LABEL in labels or (record is not None and record.is_pinned)
 
 
 def is_readable(volume: Json) -> bool:

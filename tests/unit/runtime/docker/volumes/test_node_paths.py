@@ -1,0 +1,42 @@
+"""A path of the node gets imported data, and loses none of its own."""
+
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.runtime import archives
+from swarmlet.runtime.docker.volumes import node_paths
+from tests.unit.compose.up.projects import write
+
+
+@pytest.fixture(autouse=True)
+def source(tmp_path, monkeypatch):
+    async def skip(_):
+        """A whole file system can take seconds."""
+
+    monkeypatch.setattr(archives, "sync", skip)
+    monkeypatch.setattr(node_paths, "is_data_path", lambda path: path.startswith(str(tmp_path)))
+    write(tmp_path, {"volume/rows": "imported"})
+    return tmp_path / "volume"
+
+
+async def test_a_new_path_is_made_and_a_repetition_changes_nothing(source, tmp_path):
+    for _ in range(2):
+        await node_paths.install(source, tmp_path / "srv/db", "", [])
+
+    assert [str(path.relative_to(tmp_path)) for path in tmp_path.glob("srv/**/*")] == [
+        "srv/db",
+        "srv/db/rows",
+    ]
+
+
+async def test_other_files_are_moved_aside_only_when_that_is_asked_for(source, tmp_path):
+    write(tmp_path, {"db/rows": "present"})
+    path, kept = tmp_path / "db", tmp_path / "kept"
+
+    with pytest.raises(FailedPrecondition, match="has other files"):
+        await node_paths.install(source, path, "", [])
+    with pytest.raises(FailedPrecondition, match="in use by container"):
+        await node_paths.install(source, path, str(kept), [{"Id": "1", "Mounts": [{"Source": str(path)}]}])
+    await node_paths.install(source, path, str(kept), [])
+
+    assert ((path / "rows").read_text(), (kept / "rows").read_text()) == ("imported", "present")
