@@ -37,6 +37,8 @@ class Deployed:
     """Like `obstacle`, for writable files."""
     remote_volumes: Set[str] | None = frozenset()
     """Those of NFS or plugins; None if a node may have a volume that it does not report."""
+    older_holders: Mapping[str, str] = field(default_factory=dict)
+    """By folder, a node with its files that removes all that the next archive lacks, tracked or not."""
 
 
 def find_deployed(
@@ -73,6 +75,12 @@ def find_deployed(
         archives={source: partial(_archives, each, read_config) for source, each in references.items()},
         file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
         remote_volumes=_remote_volumes(nodes),
+        older_holders={
+            copy.name: node.description.hostname
+            for node in nodes
+            for copy in node.description.volumes.folders
+            if copy.has_files and node.description.feature_level < SAVED_FILES_LEVEL
+        },
         pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
     )
 

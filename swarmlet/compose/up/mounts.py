@@ -87,6 +87,8 @@ class Mounts:
         """By volume: the paths of the databases among the project's files."""
         self.missing_volumes: dict[str, list[str]] = {}
         """By service: the external volumes that no node has."""
+        self.risks: dict[str, list[str]] = {}
+        """By service: why a node might delete files that git did not track."""
 
     def translate(self, name: str, service: dict[str, Any]) -> None:
         """Gives the stack's service its `volumes`, and additional `configs`. Records errors."""
@@ -128,6 +130,21 @@ class Mounts:
         name = declared.get("name") or key
         if declared.get("external") and remote is not None and name not in {*self._deployed.volumes, *remote}:
             self.missing_volumes.setdefault(service, []).append(name)
+
+    def _note_risk(self, service: str, mount: Mount) -> None:
+        source = Path(mount["source"])
+        volume = self._sources.volume_name(source)
+        node = self._deployed.older_holders.get(volume)
+        if node and self._sources.kinds[source] is Kind.FOLDER and self._is_blind(source):
+            self.risks.setdefault(service, []).append(
+                f"{node} would delete from volume {volume} what was once sent from {self._shown(mount)} and "
+                f"is not sent now, also uploads that git does not track: upgrade Swarmlet on {node} first"
+            )
+
+    def _is_blind(self, source: Path) -> bool:
+        """Whether a volume has files from there, and no service has the archive that lists them."""
+        has_volume = self._sources.volume_name(source) in self._deployed.folders
+        return has_volume and self._relative(source) not in self._deployed.sources
 
     def _note_committed(self, service: str, mount: Mount) -> None:
         """Notes the files that git tracks in a data folder: `git pull` would bring their changes."""
@@ -287,6 +304,7 @@ class Mounts:
             line += contents.describe_untracked()
             notices = (f"{self._shown(mount)}: {notice}" for notice in contents.notices())
             self.notices.setdefault(service, []).extend(notices)
+            self._note_risk(service, mount)
         return [{**part, **common} for part in parts], line + self._notes.get(source, "")
 
     def _check_source(self, source: Path, mount: Mount) -> None:
@@ -382,7 +400,7 @@ class Mounts:
 
     def _pack_folder(self, source: Path, contents: Contents, entries: list[folders.Entry]) -> bytes:
         volume = self._sources.volume_name(source)
-        is_blind = volume in self._deployed.folders and self._relative(source) not in self._deployed.sources
+        is_blind = self._is_blind(source)
         data = contents.pack(entries, is_blind=is_blind, removes_untracked=self._removes_untracked)
         self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
         return data

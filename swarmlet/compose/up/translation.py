@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -56,13 +56,20 @@ class Translation:
     """By volume: the path of the project that it stands for."""
     copied: Sequence[str] = ()
     """The paths of the project of which each task gets a copy."""
+    risks: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """By service: why a node might delete files that git did not track."""
 
     def notices_of(self, keys: Iterable[str]) -> list[str]:
         """Those of these services, each once."""
         return list(dict.fromkeys(line for key in keys for line in self.notices.get(key, ())))
 
-    def check_volumes(self, keys: Iterable[str]) -> None:
-        """Raises FailedPrecondition if one of these services lacks an external volume."""
+    def check_volumes(self, keys: Collection[str], *, allows_loss: bool = False) -> None:
+        """Raises FailedPrecondition if one of these services lacks an external volume, or may lose files."""
+        risks = dict.fromkeys(risk for key in keys for risk in self.risks.get(key, ()))
+        if risks and not allows_loss:
+            raise FailedPrecondition(
+                "\n".join([*risks, "Nothing was changed. To go on all the same, use --allow-data-loss"])
+            )
         if missing := sorted({name for key in keys for name in self.missing_volumes.get(key, ())}):
             raise FailedPrecondition(
                 f"external volume {', '.join(missing)} not found on any node. Bring its data with "
@@ -127,6 +134,7 @@ def translate(
         mounts.missing_volumes,
         mounts.sources,
         mounts.copied,
+        risks=mounts.risks,
     )
 
 

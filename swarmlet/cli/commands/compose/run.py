@@ -97,7 +97,7 @@ def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed:
     spec.ClearField("endpoint_spec")
     own = with_only(replace(stack, services={**stack.services, key: spec}), [key])
     dependencies = [] if given["no_deps"] else _dependencies(stack, key)
-    translation.check_volumes([key, *dependencies])
+    translation.check_volumes([key, *dependencies], allows_loss=given["allow_data_loss"])
     warn(map(one_line, translation.notices_of([key])))
     claims = plan_claims(
         stack.services.values(), swarm.volumes, swarm.nodes, pins_paths=swarm.deployed.pins_paths

@@ -62,7 +62,7 @@ def deploy_project(
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and given["no_deps"] else stack
-    translation.check_volumes(stack.services)
+    translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])

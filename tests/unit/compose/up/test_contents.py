@@ -1,6 +1,7 @@
 """Git says which files of a mounted folder are the project's, and a checkout deletes no others."""
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -156,6 +157,17 @@ def test_the_node_learns_what_git_tracks_and_that_the_last_archive_was_not_seen(
 
     assert first.tracked == [path_key("/a")]
     assert first.generation == second.generation != ""
+
+
+def test_a_node_that_would_delete_unknown_files_after_down_stops_the_deployment(shop):
+    after_down = replace(laid(), older_holders={"shop_dir-d": "old1"})
+    translation = mounting(shop, "./d:/d", files={"d/a": ""}, deployed=after_down)
+    running = replace(deployed_by(translation), older_holders=after_down.older_holders)
+
+    with pytest.raises(FailedPrecondition, match="upgrade Swarmlet on old1 first"):
+        translation.check_volumes(["web"])
+    translation.check_volumes(["web"], allows_loss=True)
+    mounting(shop, "./d:/d", deployed=running).check_volumes(["web"])
 
 
 def test_committed_files_of_a_data_folder_are_said_not_to_be_sent(shop):
