@@ -199,10 +199,12 @@ class Contents:
     def _is_obsolete(self, path: Path) -> bool:
         """Whether the deployed file goes without a word: a mount covers it, or it is scratch or secret."""
         covers = self._hidden & {*path.parents}
-        if any(self._sources.kinds.get(each, Kind.FILES) is Kind.FILES for each in covers):
-            return True
         if covers:
-            return self._sources.kinds[self._source] is not Kind.FOLDER or self._git_before(path) == TRACKED
+            if self._sources.kinds[self._source] is not Kind.FOLDER or self._git_before(path) == TRACKED:
+                return True
+            # The volume of a subfolder takes over what the outer one has there.
+            is_taken_over = all(self._sources.kinds.get(each) in (Kind.DATA, Kind.FOLDER) for each in covers)
+            return not (is_taken_over or self._is_like_data(path))
         is_left_out = os.path.lexists(path) and self._withheld.isdisjoint({path, *path.parents})
         return is_left_out or BYTECODE in path.parts or path.name == ".DS_Store"
 

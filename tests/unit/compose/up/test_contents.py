@@ -119,6 +119,13 @@ def test_deployed_uploads_and_databases_are_neither_replaced_nor_removed(shop):
     assert translation.databases == {"shop_dir-d": {"app.db"}}
 
 
+@pytest.mark.parametrize("cover", ["./d/uploads:/d/uploads", "/srv/uploads:/d/uploads"])
+def test_deployed_uploads_stay_when_another_mount_covers_them(shop, cover):
+    deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/code": "", "d/uploads/1": ""}))
+
+    assert "uploads/1" in sent(mounting(shop, "./d:/d", cover, deployed=deployed))
+
+
 def test_without_git_removals_are_named_and_spare_what_may_be_data(shop):
     deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/a": "", "d/b": "", "d/uploads/1": ""}))
     (shop / "d/b").unlink()
