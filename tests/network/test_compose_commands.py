@@ -5,6 +5,9 @@ import subprocess
 
 import pytest
 
+from swarmlet.cli.images import build
+from swarmlet.compose.convert import Stack
+from tests import docker_client
 from tests.e2e.conftest import running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -112,3 +115,27 @@ def test_an_images_health_check_ends_no_migration_and_is_named_for_a_worker(lab,
     assert "shop_migrate: complete" in output
     assert "the health check is the image's" in output
     assert "healthcheck: {disable: true}" in output
+
+
+def test_run_builds_and_a_build_for_another_platform_leaves_that_image_alone(
+    lab, compose, tmp_path, monkeypatch
+):
+    client = tmp_path / "client"
+    client.mkdir()
+    variables = docker_client.install(client, f"unix://{lab.directory / 'manager1/docker.sock'}")
+    for name, value in {**variables, "PATH": f"{client}/bin:{os.environ['PATH']}"}.items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "compose.yaml").write_text("{name: shop, services: {tool: {build: .}}}")
+    for version in "12":
+        (tmp_path / "Dockerfile").write_text(f"FROM base:1\nENV V={version}\n")
+        assert compose("run", "--build", "tool", "sh", "-c", "echo $V") == f"{version}\n"
+
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY conf /\n")
+    monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/s390x"])
+    builds = {"tool": {"context": str(tmp_path)}}
+    stack = Stack("shop", (), (), (), (), {}, {}, builds=builds, images={"tool": "shop-tool"})
+    for no_build in (False, True):
+        build.build_images(None, stack, {"quiet": True, "dry_run": True, "no_build": no_build})
+
+    local = subprocess.check_output(["docker", "inspect", "--format={{.Config.Env}}", "shop-tool"], text=True)
+    assert "V=2" in local

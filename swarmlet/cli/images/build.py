@@ -10,8 +10,9 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
 from typing import Any
 
 import click
@@ -27,6 +28,8 @@ from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.build import build_arguments, service_contexts
 from swarmlet.compose.convert import Stack
 from swarmlet.registry.reference import with_tag
+
+_IMAGE_CONTEXT = "docker-image://"
 
 
 def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[str]:
@@ -81,14 +84,34 @@ def _for_foreign_platform(
     key: str, build: Mapping[str, Any], stack: Stack, platform: str
 ) -> Mapping[str, Any]:
     """The build without further tags, and with that platform's images of the project as its bases."""
-    others = {image for image in stack.images.values() if image and image != stack.images[key]}
-    tags = {image: _foreign_tag(image, platform) for image in sorted(others)}
-    bases = {image: f"docker-image://{tag}" for image, tag in tags.items() if _has_image(tag)}
+    others = {with_tag(image) for image in stack.images.values() if image and image != stack.images[key]}
+    sources = build["additional_contexts"].values()
+    named = {
+        with_tag(source.removeprefix(_IMAGE_CONTEXT))
+        for source in sources
+        if source.startswith(_IMAGE_CONTEXT)
+    }
+    # Old builders refuse any additional context, so only the images that the build mentions get one.
+    text = " ".join([_dockerfile(build), *map(str, build.get("args", {}).values())])
+    mentioned = {image for image in others if image.rpartition(":")[0] in text}
+    tags = {image: _foreign_tag(image, platform) for image in sorted(named | mentioned)}
+    bases = {image: _IMAGE_CONTEXT + tag for image, tag in tags.items() if _has_image(tag)}
     # A context with an image's name takes its place in FROM.
-    contexts = {image.removesuffix(":latest"): source for image, source in bases.items()}
+    contexts = {image.removesuffix(":latest"): bases[image] for image in bases if image in mentioned}
     for name, source in build["additional_contexts"].items():
-        contexts[name] = bases.get(source.removeprefix("docker-image://"), source)
+        is_image = source.startswith(_IMAGE_CONTEXT)
+        contexts[name] = (
+            bases.get(with_tag(source.removeprefix(_IMAGE_CONTEXT)), source) if is_image else source
+        )
     return {**build, "tags": (), "additional_contexts": contexts}
+
+
+def _dockerfile(build: Mapping[str, Any]) -> str:
+    """Empty if it is not on this computer."""
+    with suppress(OSError):
+        path = Path(build["context"], build.get("dockerfile") or "Dockerfile")
+        return str(build.get("dockerfile_inline") or path.read_text(errors="replace"))
+    return ""
 
 
 def _local_variants(image: str, platforms: Sequence[str], files: ExitStack) -> list[Variant]:
@@ -128,7 +151,7 @@ def _with_images(key: str, stack: Stack) -> Mapping[str, Any]:
     for name, other in service_contexts(build).items():
         if other not in stack.images:
             raise CliError(f'the build of service {key} needs the undefined service "{other}"')
-        contexts[name] = f"docker-image://{stack.images[other]}"
+        contexts[name] = _IMAGE_CONTEXT + stack.images[other]
     return {**build, "additional_contexts": contexts}
 
 

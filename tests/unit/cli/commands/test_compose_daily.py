@@ -224,7 +224,7 @@ def test_start_names_a_service_that_is_scaled_to_zero(shop):
 
 
 def test_a_build_for_another_platform_leaves_the_local_images_alone(cluster, monkeypatch):
-    write(Path(), {"compose.yaml": BUILDS})
+    write(Path(), {"compose.yaml": BUILDS, "tool/Dockerfile": "FROM shop-base"})
     builds = {}
 
     def run_docker(arguments, **_):
