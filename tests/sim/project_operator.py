@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import shutil
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
@@ -83,6 +84,9 @@ class Checkout:
         if self.has_files and self.mount.startswith("./"):
             (directory / self.mount).mkdir()
             (directory / self.mount / "settings.ini").write_text("[database]")
+            # Without git, a folder that is mounted at /data would count as this computer's data.
+            subprocess.run(["git", "init", "--quiet", "--template=", directory], check=True)
+            subprocess.run(["git", "-C", directory, "add", self.mount], check=True)
         rollout = {"monitor": "1s", "order": self.order}
         service = {
             "image": self.image,
