@@ -21,7 +21,7 @@ from tests.released import sources
 from tests.twin.generator import generate
 from tests.twin.play import Finding, Result, play, read_script
 from tests.twin.project import Step
-from tests.twin.shrink import shrink
+from tests.twin.shrink import guesses, shrink
 from tests.twin.sites import Sites, running_sites
 
 
@@ -36,7 +36,7 @@ def main() -> int:
             sources.extract(given.source, source, "swarmlet")
         sites = stack.enter_context(running_sites(source))
         pool = ThreadPoolExecutor(given.jobs)
-        stack.callback(pool.shutdown, cancel_futures=True)
+        stack.callback(pool.shutdown, wait=False, cancel_futures=True)
         began = time.monotonic()
         results = list(pool.map(partial(_play_aloud, sites, given.verbose), scripts, scripts.values()))
         _summarize(results, time.monotonic() - began)
@@ -95,7 +95,8 @@ def _shrink_aloud(sites: Sites, seconds: float, name: str, finding: Finding) -> 
         smallest = same[0] if same else smallest
         return bool(same)
 
-    shrink(finding.steps, fails, seconds)
+    any(map(fails, guesses(finding.steps, finding.differences[0])))
+    shrink(smallest.steps, fails, seconds)
     _say(f"\n# {name}, shrunk from {len(finding.steps)} steps to {len(smallest.steps)}\n{smallest}")
 
 

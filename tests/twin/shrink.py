@@ -5,13 +5,48 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from tests.twin.judge import COMMAND, IMAGE, ORDER, VARIABLES, Difference
 from tests.twin.project import Step
+
+_EDITS = {IMAGE: ("image",), VARIABLES: ("version", "key"), ORDER: ("service", "needs")}
+
+
+def guesses(steps: list[Step], difference: Difference) -> list[list[Step]]:
+    """The steps that name what differs: with few other commands, with each `up`, and with all.
+
+    A try takes many seconds, and one of these most often saves a dozen.
+    """
+    path = difference.subject.removeprefix("./")
+    services = {step[1] for step in steps if step[0] == "service"}
+    service = set(steps[-1]) & services if difference.service == COMMAND else {difference.service}
+    others = services - service if service else set()
+
+    def is_related(step: Step) -> bool:
+        match step:
+            case ("compose", *words):
+                return path in words
+            case (verb, *_) if verb in _EDITS.get(difference.kind, ()):
+                return True
+            case ("service", name):
+                return name not in others
+            case ("mount" | "writes", _, target, *_):
+                return f"{path}/".startswith(f"{target}/")
+            case ("write" | "remove" | "move", *files):
+                return any(path.endswith(file) or file == f"{path.partition('/')[0]}/keep" for file in files)
+        return len(step) == 1
+
+    commands = [index for index, step in enumerate(steps) if step[0] == "compose"]
+    ups = [index for index in commands if "up" in steps[index]]
+    return [
+        [step for index, step in enumerate(steps[:-1]) if is_related(step) or index in kept] + steps[-1:]
+        for kept in (ups[:1], ups, commands)
+    ]
 
 
 def shrink(steps: list[Step], fails: Callable[[list[Step]], bool], seconds: float) -> list[Step]:
     """The fewest steps found in about that time for which `fails` holds. The last step always stays.
 
-    Commands go first, and the latest of them first, since they take the time of each further try.
+    What follows the first command goes first, since commands take the time of each further try.
     """
     deadline = time.monotonic() + seconds
     kept = list(range(len(steps)))

@@ -12,7 +12,7 @@ from tests.twin.generator import MOUNTS, count_acts, generate
 from tests.twin.judge import COMMAND, Difference, Judge, Outcome, read_table
 from tests.twin.play import Finding, read_script, verb_of
 from tests.twin.project import Project
-from tests.twin.shrink import shrink
+from tests.twin.shrink import guesses, shrink
 
 TABLE = """
 | command | what differs | how | the command says |
@@ -142,6 +142,15 @@ class TestShrink:
         steps = [needed[0], ("service", "db"), ("image", "db", "2"), UP, needed[1], UP, UP, *needed[2:]]
 
         assert shrink(steps, lambda rest: set(needed) <= set(rest), seconds=60) == needed
+
+    def test_the_first_guess_has_the_steps_about_what_differs(self):
+        mount, save = ("mount", "web", "a.ini", "./a.ini"), ("compose", "exec", "web", "save", "a.ini")
+        needed = [("service", "web"), mount, ("write", "a.ini", "git-1"), UP, save, UP]
+        others = [("service", "db"), ("mount", "web", "data", "./data"), ("write", "b", "git-2"), UP]
+
+        found = guesses([*needed[:4], *others, *needed[4:]], Difference("web", "./a.ini", "task-1", "git-1"))
+
+        assert found[0] == needed
 
     def test_nothing_is_tried_when_the_time_is_over(self):
         steps = generate(1, 12)
