@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence, Set
+from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.project_files import folder_names, is_folder
 from swarmlet.rules.storage import Storage, is_shared, written_paths
 from swarmlet.rules.volumes import describe_volumes, local_mounts
 
@@ -38,26 +39,33 @@ def plan_claims(
         and copies[path] <= 1
         and not any(is_shared(n, path) for n in nodes)
     }
-    try:
-        return _plan(specs, volumes, nodes, paths)
-    except FailedPrecondition:
-        # Each node may have its own path of one name, so that is no reason to refuse.
-        return _plan(specs, volumes, nodes, set())
+    folders = {name for spec in specs for name in _folders(spec)}
+    folders -= {name for spec in specs if _may_spread(spec) for name in _folders(spec)}
+    # Each node may have its own folder or path of one name, so these are no reason to refuse.
+    for links in (paths | folders, paths):
+        with suppress(FailedPrecondition):
+            return _plan(specs, volumes, nodes, links)
+    return _plan(specs, volumes, nodes, set())
 
 
 def _plan(
     specs: Iterable[pb.ServiceSpec],
     volumes: Collection[pb.Volume],
     nodes: Collection[pb.Node],
-    paths: Set[str],
+    links: Set[str],
 ) -> dict[str, pb.Node]:
-    known = {volume.name for volume in volumes}
-    current = {volume.name: volume for volume in volumes if volume.is_current}
-    load = Counter(volume.node_id for volume in current.values())
+    """`links` are the paths and project folders that connect services as volumes do."""
+    known = Counter(volume.name for volume in volumes)
+    load = Counter(volume.node_id for volume in volumes if volume.is_current)
+    # The scheduler also takes a volume's only copy, such as that of an external one.
+    sole = (v for v in volumes if known[v.name] == 1 and v.exists and not v.HasField("superseded"))
+    current = {volume.name: volume for volume in (*sole, *(v for v in volumes if v.is_current))}
     claims: dict[str, pb.Node] = {}
-    for group in _groups(specs, paths):
-        used = [_pinned_names(spec, paths) for spec in group]
+    for group in _groups(specs, links):
+        used = [_pinned_names(spec, links) for spec in group]
         names = set.union(*used)
+        if names <= {name for spec in group for name in _folders(spec)}:
+            continue  # with folders alone, services change nodes until a task has written
         holders = {current[name].node_id for name in names & current.keys()}
         if len(holders) > 1:
             places = ", ".join(
@@ -72,30 +80,41 @@ def _plan(
         candidates = [node for node in nodes if (node.id in holders if holders else is_eligible(node, group))]
         if candidates:
             node = min(candidates, key=lambda node: (load[node.id], node.id))
-            claims |= dict.fromkeys(sorted(names - known), node)
-            load[node.id] += len(names - known)
+            claims |= dict.fromkeys(sorted(names - known.keys()), node)
+            load[node.id] += len(names - known.keys())
     return claims
 
 
-def _pinned_names(spec: pb.ServiceSpec, paths: Set[str]) -> set[str]:
-    """The volumes, and those of `paths`, that all tasks of the service use on one node."""
+def _pinned_names(spec: pb.ServiceSpec, links: Set[str]) -> set[str]:
+    """The volumes, and those of `links`, that all tasks of the service use on one node."""
     placement = spec.task_template.placement
     if not placement.pin_volumes or placement.max_replicas == 1 or is_global(spec.mode):
         return set()
     mounts = spec.task_template.container_spec.mounts
     # Constraints may be meant to give services with the same path a node each.
-    own_paths = set() if placement.constraints else {Storage.of(mount).source for mount in mounts} & paths
+    own_paths = set() if placement.constraints else {Storage.of(mount).source for mount in mounts} & links
     volumes = {
         m.source for m in local_mounts(spec.task_template) if "{{" not in m.source and not is_folder(m)
     }
-    return volumes | own_paths
+    return volumes | own_paths | (_folders(spec) & links)
 
 
-def _groups(specs: Iterable[pb.ServiceSpec], paths: Set[str]) -> list[list[pb.ServiceSpec]]:
+def _folders(spec: pb.ServiceSpec) -> set[str]:
+    return set(folder_names(spec.task_template.container_spec))
+
+
+def _may_spread(spec: pb.ServiceSpec) -> bool:
+    """Whether the service may be meant to have its folders on other nodes than their other users."""
+    mode, placement = spec.mode.replicated, spec.task_template.placement
+    has_replicas = not spec.mode.HasField("replicated") or max(mode.replicas, mode.autoscale.max) > 1
+    return has_replicas or bool(placement.constraints) or not placement.pin_volumes
+
+
+def _groups(specs: Iterable[pb.ServiceSpec], links: Set[str]) -> list[list[pb.ServiceSpec]]:
     """The services that share volumes, directly or through others."""
     groups: list[tuple[set[str], list[pb.ServiceSpec]]] = []
     for spec in specs:
-        if names := _pinned_names(spec, paths):
+        if names := _pinned_names(spec, links):
             joined = [group for group in groups if group[0] & names]
             groups = [group for group in groups if not group[0] & names]
             members = [member for _, others in joined for member in others]

@@ -4,23 +4,30 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.volume_groups import plan_claims
 from tests.builders import a_node
 
 
-def a_spec(*volumes, constraints=()):
+def a_spec(*volumes, constraints=(), replicas=1):
     spec = pb.ServiceSpec()
+    spec.mode.replicated.replicas = replicas
     spec.task_template.placement.MergeFrom(pb.Placement(pin_volumes=True, constraints=constraints))
     for name in volumes:
-        spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=name)
+        mount = spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=name)
+        if name.startswith("folder"):
+            mount.volume_options.labels[FOLDER_LABEL] = ""
     return spec
 
 
-def claims(specs, **places):
+def claims(specs, *, is_claimed=True, **places):
     nodes = [a_node(name, id=name) for name in ("one", "two")]
     for node in nodes:
         node.description.engine.runtime = "docker"
-    volumes = [pb.Volume(name=name, node_id=at, hostname=at, is_current=True) for name, at in places.items()]
+    volumes = [
+        pb.Volume(name=name, node_id=at, hostname=at, exists=True, is_current=is_claimed)
+        for name, at in places.items()
+    ]
     return {name: node.id for name, node in plan_claims(specs, volumes, nodes).items()}
 
 
@@ -46,3 +53,30 @@ def test_scheduler_chooses_if_all_services_share_one_volume():
 def test_volumes_on_different_nodes_are_refused():
     with pytest.raises(FailedPrecondition, match=r"\(a on one, b on two\): bring them together"):
         claims([a_spec("a", "b")], a="one", b="two")
+
+
+def test_new_volume_follows_one_that_was_made_by_hand():
+    specs = [a_spec("new"), a_spec("new", "external")]
+
+    assert claims(specs, is_claimed=False, external="two") == {"new": "two"}
+
+
+def test_services_that_share_a_folder_get_their_volumes_on_one_node():
+    specs = [a_spec("a"), a_spec("a", "folder"), a_spec("b", "folder")]
+
+    assert claims(specs) == {"a": "one", "b": "one", "folder": "one"}
+    assert claims([a_spec("folder"), a_spec("folder", "old")], old="two") == {"folder": "two"}
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        [a_spec("folder1"), a_spec("folder2"), a_spec("folder1", "folder2")],
+        [a_spec("folder", replicas=2), a_spec("folder", "old")],
+        [a_spec("folder", constraints=["node.id==one"]), a_spec("folder", "old")],
+        [a_spec("folder", "other"), a_spec("folder", "old")],
+    ],
+    ids=["without volumes", "replicas", "constraints", "already apart"],
+)
+def test_a_folder_is_not_claimed_if_its_users_may_run_on_several_nodes(specs):
+    assert claims(specs, old="two", other="one") == {}
