@@ -63,10 +63,10 @@ class Checkouts:
         _git(old, "clone", str(old), str(self.laptop))
         _put(self.laptop / ".env", self._files.get(".env"))
 
-    def rename(self) -> None:
+    def rename(self, name: str) -> None:
         """Renames both folders, and so the project."""
-        self.laptop = self.laptop.rename(f"{self.laptop}x")
-        self.server = self.server.rename(f"{self.server}x")
+        self.laptop = self.laptop.rename(self.laptop.with_name(name))
+        self.server = self.server.rename(self.server.with_name(name))
 
 
 def _changed(old: Mapping[str, str], new: Mapping[str, str]) -> set[str]:

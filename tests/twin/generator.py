@@ -156,6 +156,9 @@ class _Story:
             self._add("rename", name, f"{name}{number}")
         else:
             self._move_file()
+        if number % 2:
+            # As scripts run a migration before they deploy.
+            self._add("compose", "run", "--rm", "-T", "--no-deps", "--build", "web", "twin", "look")
         self._add(*UP, "--remove-orphans")
 
     def _change_services(self) -> None:

@@ -80,6 +80,7 @@ class _Twins:
         self._judge = Judge(read_table(TABLE.read_text()))
         self._view: View = {}
         self._deployed: Project | None = None
+        self._deployed_name = self.name
         self._plain_ups: list[Project] = []
         """What the latest commands have deployed, as long as they were all a plain `up`."""
 
@@ -97,7 +98,7 @@ class _Twins:
                 self._checkouts.clone()
             case ("rename-folder",):
                 if not self._view:
-                    self._checkouts.rename()
+                    self._checkouts.rename(f"{self._checkouts.laptop.name}x")
             case ("create-volume",):
                 self._sites.create_volume(f"{self.name}-external")
             case step:
@@ -141,7 +142,7 @@ class _Twins:
             outcome = replace(outcome, compose=compose, swarmlet={**self._view, **our_result})
         self._record(steps, outcome, theirs)
         if verb in ("up", "rollback") and ours.returncode == 0:
-            self._deployed = deepcopy(self._project)
+            self._deployed, self._deployed_name = deepcopy(self._project), self._checkouts.laptop.name
         is_plain = step == _UP and ours.returncode == 0
         self._plain_ups = [*self._plain_ups, deepcopy(self._project)] if is_plain else []
 
@@ -151,6 +152,7 @@ class _Twins:
         if verb_of(step) == "up" and self._deployed:
             # The owner takes the edit back, or every later `up` would be refused too.
             self._project = deepcopy(self._deployed)
+            self._checkouts.rename(self._deployed_name)
 
     def _record(self, steps: list[Step], outcome: Outcome, theirs: Done) -> None:
         found = self._judge.findings(outcome)
