@@ -147,6 +147,16 @@ async def test_a_renamed_project_gets_a_copy_of_its_data(user):
     user.assert_keeps_all_rows()
 
 
+@story({"mount": "data"}, {"mount": "./data"})
+async def test_a_one_off_task_does_not_start_a_renamed_project_on_new_volumes(user):
+    await user.run("stack rm shop")
+    said = await user.refusal(user.operator.up(project="store"))
+    folder = user.operator._directory / "store"
+    run = f"compose --project-directory {folder} run --interactive=false --pull=never db migrate"
+
+    assert way(said, "without the data") in await user.refusal(user.operator.command(run))
+
+
 @story({"mount": "data"})
 async def test_a_renamed_project_is_offered_the_data_of_production_and_of_staging(user):
     user.ledger.is_loss_allowed = True

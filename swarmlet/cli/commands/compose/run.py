@@ -30,7 +30,7 @@ from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, with_only
 from swarmlet.cli.commands.service.exec import Connection, run_request
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.losses import ALLOW_FLAG
+from swarmlet.cli.losses import ALLOW_FLAG, refuse_data_loss
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
@@ -45,7 +45,9 @@ from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_second_server
 from swarmlet.rules.storage import storages
 from swarmlet.rules.writers import allows_writers
-from swarmlet.stack.plan import ServiceChange
+from swarmlet.stack.losses import losses_of_plan
+from swarmlet.stack.plan import ServiceChange, make_plan
+from swarmlet.stack.state import read_state
 from swarmlet.stack.volume_groups import plan_claims
 
 _NEED_FILES = ("build", "pull", "volume", "label", "cap_add", "cap_drop")
@@ -82,7 +84,7 @@ def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed:
     stack = replace(translation.stack, is_project=True)
     stack = replace(stack, resolutions={}) if given["pull"] else stack
     flags = {
-        "allow_data_loss": False,
+        "allow_data_loss": given["allow_data_loss"],
         "detach": False,
         "dry_run": False,
         "force": False,
@@ -98,6 +100,8 @@ def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed:
     own = with_only(replace(stack, services={**stack.services, key: spec}), [key])
     dependencies = [] if given["no_deps"] else _dependencies(stack, key)
     translation.check_volumes([key, *dependencies], allows_loss=given["allow_data_loss"])
+    if not given["allow_data_loss"]:
+        _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
     warn(map(one_line, translation.notices_of([key])))
     claims = plan_claims(
         stack.services.values(), swarm.volumes, swarm.nodes, pins_paths=swarm.deployed.pins_paths
@@ -121,6 +125,18 @@ def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed:
     (change,) = plan.services
     _warn_of_shared_folders(change)
     return with_ids(client, change)
+
+
+def _refuse_forgotten_data(client: Client, stack: Stack, keys: Sequence[str], swarm: Swarm) -> None:
+    """Raises CliError if `up` would refuse to create one of the services without its former data.
+
+    The task would make the empty volume, and `up` would then take that for the user's choice.
+    """
+    deployed = {service.spec.name for service in swarm.services}
+    if missing := [key for key in keys if stack.services[key].name not in deployed]:
+        cluster, new = cluster_of(client), with_only(stack, missing)
+        losses = result_of(losses_of_plan(cluster, make_plan(new, result_of(read_state(cluster, new)))))
+        refuse_data_loss((loss for loss in losses if loss.kind == pb.LOSS_KIND_EMPTY_VOLUME), ALLOW_FLAG)
 
 
 def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -> None:
