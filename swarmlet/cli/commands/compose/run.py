@@ -26,7 +26,7 @@ from swarmlet.cli.commands.compose.edits import (
     with_ids,
 )
 from swarmlet.cli.commands.compose.lifecycle import change_state
-from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, with_only
+from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, warn_of_stale_files, with_only
 from swarmlet.cli.commands.service.exec import Connection, run_request
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
@@ -40,7 +40,7 @@ from swarmlet.compose.syntax import split_volume
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.sources import LOCAL
-from swarmlet.compose.up.translation import with_builds
+from swarmlet.compose.up.translation import Translation, with_builds
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_second_server
 from swarmlet.rules.storage import storages
@@ -62,23 +62,33 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
     deployed = next((each for each in services if each.spec.name == request.reference), None)
     level = client.get(pb.Cluster).feature_level
     may_use_deployed = deployed is not None and not any(given[flag] for flag in _NEED_FILES)
+    translation = None
     if not may_use_deployed or project.has_files():
         try:
             require_feature("running a service as the files have it", RUN_SPECS_LEVEL, level)
             # Standard output is the command's alone.
             with redirect_stdout(sys.stderr):
-                request.service_spec.CopyFrom(_prepare(client, key, given, is_deployed=deployed is not None))
+                prepared, translation = _prepare(client, key, given, is_deployed=deployed is not None)
+            request.service_spec.CopyFrom(prepared)
         except (SwarmletError, CliError) as error:
             if not may_use_deployed:
                 raise
             warn([f"WARNING: running {key} as it is deployed, NOT as the files have it: {first_line(error)}"])
     spec = request.service_spec if request.HasField("service_spec") or deployed is None else deployed.spec
     _protect_data(client, request, spec, level, is_allowed=given["allow_data_loss"])
-    return Connection(client, request).run()
+    if translation is None:
+        return Connection(client, request).run()
+    # The node compares the files just before the task starts, and takes them back when it ends.
+    return Connection(client, request).run(on_start=partial(warn_of_stale_files, client, [spec], translation))
 
 
-def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed: bool) -> pb.ServiceSpec:
-    """Gives the swarm what the task needs: image, networks, files and dependencies. Returns its spec."""
+def _prepare(
+    client: Client, key: str, given: Mapping[str, Any], *, is_deployed: bool
+) -> tuple[pb.ServiceSpec, Translation]:
+    """Gives the swarm what the task needs: image, networks, files and dependencies.
+
+    Returns the task's spec, and the project that it comes from.
+    """
     application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
     warn(project.warnings_of(application.project))
     stack = replace(translation.stack, is_project=True)
@@ -124,7 +134,7 @@ def _prepare(client: Client, key: str, given: Mapping[str, Any], *, is_deployed:
     store_objects(client, plan, state)
     (change,) = plan.services
     _warn_of_shared_folders(change)
-    return with_ids(client, change)
+    return with_ids(client, change), translation
 
 
 def _refuse_forgotten_data(client: Client, stack: Stack, keys: Sequence[str], swarm: Swarm) -> None:

@@ -10,7 +10,7 @@ import sys
 import termios
 import threading
 import tty
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import IO, Any
 
@@ -186,8 +186,11 @@ class Connection:
         self._is_detached = False
         self._resized, self._send_resized = os.pipe()
 
-    def run(self, file: IO[bytes] | None = None) -> int:
-        """The command's exit code. `file` stands for its input and output. Raises CliError."""
+    def run(self, file: IO[bytes] | None = None, *, on_start: Callable[[], None] = lambda: None) -> int:
+        """The command's exit code. `file` stands for its input and output. Raises CliError.
+
+        `on_start` is called once the command has started, before its output is shown.
+        """
         if self._request.spec.tty:
             self._request.spec.size.CopyFrom(_terminal_size())
 
@@ -201,6 +204,7 @@ class Connection:
         first = next(outputs, None)
         if first is None:
             raise CliError("the command did not start")
+        on_start()
         with self._terminal(is_raw=first.started.tty and self._request.spec.stdin):
             self._has_started.set()
             try:

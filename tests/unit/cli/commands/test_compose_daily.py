@@ -54,7 +54,7 @@ def shop(cluster):
 @pytest.fixture
 def requests(monkeypatch):
     sent = []
-    monkeypatch.setattr(tasks.Connection, "run", lambda self, *_: sent.append(self._request) or 0)
+    monkeypatch.setattr(tasks.Connection, "run", lambda self, *_, **__: sent.append(self._request) or 0)
     return sent
 
 
@@ -68,6 +68,25 @@ def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(
     assert [each.read_only_data for each in requests] == [True, False, False, False]
     assert "a second server beside shop_db: volume shop_dir-state" in beside.stderr
     assert requests[3].spec.command == ["serve"]
+
+
+def test_run_names_the_files_that_the_node_has_not_updated(shop, monkeypatch):
+    def start(_connection, on_start):
+        report.conflicts.append("page")
+        report.conflict_count = 1
+        on_start()
+        return 0
+
+    (node,) = shop.view.nodes
+    node.description.engine.runtime = "docker"
+    node.description.volumes.keeps_folders = True
+    report = node.description.volumes.folders.add(name="shop_dir-site")
+    write(Path(), {"compose.yaml": SHOP.replace("shared:/shared", "./site:/site"), "site/page": "new"})
+    monkeypatch.setattr(tasks.Connection, "run", start)
+
+    result = shop.run("compose", "run", "web", "ls")
+
+    assert "NOT updated in volume shop_dir-site on one, because a task has written" in result.stderr
 
 
 def test_a_read_only_run_writes_to_no_volume_or_path(shop):
