@@ -113,7 +113,7 @@ class Mounts:
                         service["volumes"].append(self._volume(mount, {FOLDER_LABEL: "", **single}))
                     elif source in self._sources.chosen and source.is_dir() and not mount.get("read_only"):
                         service["labels"] = {**service.get("labels", {}), COPIES_LABEL: ""}
-                    result += self._describe_writes(name, mount)
+                    result += self._describe_writes(name, mount) + self._describe_copies(source)
             except CannotSend as error:
                 self._project.refuse(("services", name, "volumes"), f"service {name}: {shown} {error}")
             except OSError as error:
@@ -215,6 +215,20 @@ class Mounts:
             return line
         obstacle = self._deployed.obstacle if source.is_dir() else self._deployed.file_obstacle
         return f"{line}: to keep it, {obstacle}"
+
+    def _describe_copies(self, source: Path) -> str:
+        """Names the mounted folders that have a single file too, if a task may write to either."""
+        if not self._sources.is_single_file(source):
+            return ""
+        is_written = any(not mount.get("read_only") for _, mount in self._sources.uses(source))
+        places = [
+            f"{mount.get('target')} in {service}"
+            for folder in source.parents
+            for service, mount in self._sources.uses(folder)
+            if (is_written or not mount.get("read_only"))
+            and self._sources.covered(service, mount).isdisjoint({source, *source.parents})
+        ]
+        return f". Writes are not shared with its copy at {', '.join(places)}" if places else ""
 
     def _describe_uncovering(self, service: str, mount: Mount) -> str:
         """What becomes of a volume without a name that lies in a mount of the project's files."""

@@ -343,3 +343,15 @@ def test_what_cannot_be_sent_is_refused(tmp_path, mount, make, reason):
 
     with pytest.raises(ComposeError, match=f"compose.yaml:1: service web: .*{reason}"):
         mounting(tmp_path, mount, variables={"HOME": str(tmp_path / "d")})
+
+
+@pytest.mark.parametrize(
+    ("folder", "file", "is_said"),
+    [("", "", True), (":ro", "", True), ("", ":ro", True), (":ro", ":ro", False)],
+)
+def test_a_file_that_is_also_in_a_mounted_folder_is_said_to_be_two_copies(tmp_path, folder, file, is_said):
+    mounts = f"./conf/a.ini:/a.ini{file}", f"./conf:/conf{folder}"
+
+    line = mounting(tmp_path, *mounts, files={"conf/a.ini": "1"}).mounts[0]
+
+    assert line.endswith("Writes are not shared with its copy at /conf in web") == is_said
