@@ -55,6 +55,8 @@ class Row:
     kinds: Set[str]
     words: str
     """Of one line. "..." is any text, and SERVICE, FILE and MOUNT are those of the difference."""
+    is_in_advance: bool = False
+    """Whether it is about what a program may do later, so that the words were those of an earlier command."""
 
     def covers(self, verb: str, output: str, difference: Difference) -> bool:
         path = PurePosixPath(difference.subject)
@@ -74,7 +76,8 @@ def read_table(text: str) -> list[Row]:
     rows = []
     for line in re.findall(r"^\| `.*", text, re.MULTILINE):
         commands, kinds, _, words = (cell.strip() for cell in line.strip("|").split("|"))
-        row = Row(set(re.findall(r"`(\w+)`", commands)), set(kinds.split(", ")), words.strip("`"))
+        verbs = set(re.findall(r"`(\w+)`", commands))
+        row = Row(verbs, set(kinds.split(", ")), words.strip("`"), commands.endswith("in advance"))
         if not row.kinds <= KINDS or len(re.findall(r"\b[a-z]+\b", row.words)) < 2:
             raise ValueError(f"this row needs known kinds, and words that the command prints: {line}")
         rows.append(row)
@@ -112,10 +115,11 @@ class Judge:
 
     def __init__(self, rows: list[Row]) -> None:
         self._rows = rows
+        self._earlier: list[Outcome] = []
         self._known: set[tuple[str, str, str]] = set()
 
     def findings(self, outcome: Outcome) -> list[Difference]:
-        return [each for each in self._news(outcome) if not self.row_for(outcome, each)]
+        return [each for each in self._news(outcome) if not self._row_for(outcome, each)]
 
     def accept(self, outcome: Outcome) -> list[Row]:
         """Remembers the differences, so that each is reported once. Returns the rows that were needed."""
@@ -126,11 +130,16 @@ class Judge:
             is_passing = each.service == COMMAND and not each.subject.startswith("./")
             if not is_outdated and not is_passing:
                 self._known.add((each.subject, each.compose, each.swarmlet))
-        rows = [self.row_for(outcome, each) for each in news]
+        rows = [self._row_for(outcome, each) for each in news]
+        self._earlier.append(outcome)
         return [row for row in self._rows if row in rows]
 
-    def row_for(self, outcome: Outcome, difference: Difference) -> Row | None:
-        return next((row for row in self._rows if row.covers(outcome.verb, outcome.output, difference)), None)
+    def _row_for(self, outcome: Outcome, difference: Difference) -> Row | None:
+        for row in self._rows:
+            commands = [outcome, *self._earlier] if row.is_in_advance else [outcome]
+            if any(row.covers(each.verb, each.output, difference) for each in commands):
+                return row
+        return None
 
     def _news(self, outcome: Outcome) -> Iterator[Difference]:
         for each in differences(outcome.compose, outcome.swarmlet):

@@ -19,6 +19,7 @@ TABLE = """
 |---|---|---|---|
 | `restart`, `exec` | project files | They stay old. | `SERVICE has other files` |
 | `up` | kept files | The task's stays. | `NOT updated in ...: FILE` |
+| `up`, in advance | written files | There are two. | `a copy of FILE at MOUNT` |
 """
 UP = ("compose", "up")
 COMMANDS = set(compose.list_commands(click.Context(compose))) - {"import"}
@@ -105,6 +106,13 @@ class TestJudge:
 
         assert kinds(Outcome("up", "", web(site="git-2"), web(site="task-1")), judging) == []
         assert kinds(Outcome("up", "", web(site="git-3"), web(site="task-1")), judging) == ["kept files"]
+
+    @pytest.mark.parametrize(("said", "passes"), [("site at /conf", True), ("site at /other", False)])
+    def test_what_a_program_may_do_later_is_named_in_advance(self, said, passes):
+        judging = Judge(read_table(TABLE))
+        judging.accept(Outcome("up", f"a copy of {said}", web(), web()))
+
+        assert (kinds(Outcome("exec", "", web(site="task-1"), web(site="git-1")), judging) == []) == passes
 
     def test_outdated_files_must_be_named_again_or_be_brought(self):
         judging, views = Judge(read_table(TABLE)), (web(site="git-2"), web(site="git-1"))
