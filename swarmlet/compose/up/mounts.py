@@ -99,7 +99,7 @@ class Mounts:
             try:
                 if not self._sources.is_local(mount):
                     service["volumes"].append(mount)
-                    result = self._unchanged(mount, pinned) + self._describe_uncovering(name, mount)
+                    result = self._unchanged(mount, pinned) + self._describe_unnamed(name, mount)
                     self._note_missing(name, mount)
                 elif source in self._data:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
@@ -230,16 +230,19 @@ class Mounts:
         ]
         return f". Writes are not shared with its copy at {', '.join(places)}" if places else ""
 
-    def _describe_uncovering(self, service: str, mount: Mount) -> str:
-        """What becomes of a volume without a name that lies in a mount of the project's files."""
+    def _describe_unnamed(self, service: str, mount: Mount) -> str:
+        """What a volume without a name starts with. It may lie in a mount of the project's files."""
         target = PurePosixPath(mount.get("target", ""))
         outer = (
             m for m in self._sources.mounts[service] if PurePosixPath(m.get("target", "")) in target.parents
         )
         is_inside = any(self._sources.is_local(m) and Path(m["source"]) not in self._data for m in outer)
-        if mount["type"] != "volume" or mount.get("source") or not is_inside:
+        if mount["type"] != "volume" or mount.get("source"):
             return ""
-        if name := self._deployed.unnamed.get((service_name(self._stack, service), str(target))):
+        name = self._deployed.unnamed.get((service_name(self._stack, service), str(target)))
+        if not is_inside:
+            return ", with its earlier data" if name else ""
+        if name:
             return f', which hides what a new image has there; "swarmlet volume release {name}" gives it up'
         return ", but a new one for each task if the image has files there"
 

@@ -355,3 +355,10 @@ def test_a_file_that_is_also_in_a_mounted_folder_is_said_to_be_two_copies(tmp_pa
     line = mounting(tmp_path, *mounts, files={"conf/a.ini": "1"}).mounts[0]
 
     assert line.endswith("Writes are not shared with its copy at /conf in web") == is_said
+
+
+def test_a_volume_without_a_name_is_said_to_have_its_earlier_data(tmp_path):
+    after_down = Deployed(unnamed={("shop_web", "/cache"): "0123"})
+
+    assert mounting(tmp_path, "/cache").mounts[0].endswith("without a name")
+    assert mounting(tmp_path, "/cache", deployed=after_down).mounts[0].endswith("with its earlier data")
