@@ -109,6 +109,14 @@ class Shop:
         assert (done.returncode != 0) == fails and "Traceback" not in output, output
         return output
 
+    def kill_at(self, text, *words):
+        """Runs the command until it prints the text."""
+        command = [sys.executable, "-m", "swarmlet", "-H", self.lab.host, "compose", *words]
+        with subprocess.Popen(command, cwd=self.new, env=self.environment, stdout=subprocess.PIPE) as process:
+            is_reached = any(text.encode() in line for line in process.stdout)
+            process.kill()
+        assert is_reached
+
     def start_on_old_server(self):
         """Returns the listing of what the programs have stored."""
         self.docker("compose", "up", "--detach")
@@ -224,6 +232,8 @@ def test_data_comes_through_ssh_from_a_server_that_is_no_node_also_after_a_first
 
     refusal = shop.compose("import", server, fails=True)
     assert "volume shop_data on manager1 has data already" in refusal
+    shop.kill_at("to volume shop_dir-media", "import", "--replace", server)
+    assert ("shop_data.swarmlet-import", "manager1") in shop.volumes()
     assert shop.sql("select count(*) from rows") == "1"
 
     output = shop.compose("import", "--replace", server)

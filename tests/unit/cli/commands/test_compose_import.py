@@ -166,6 +166,18 @@ def test_what_cannot_be_brought_is_named(tmp_path, keys, omission):
     assert found.omissions[0].startswith(omission)
 
 
+@pytest.mark.parametrize("source", ["./data", "."])
+def test_only_a_first_up_that_leaves_data_behind_names_the_command(tmp_path, source):
+    text = f'services: {{web: {{image: web, volumes: ["{source}:/app"]}}}}'
+
+    def words(files):
+        translation = translated(tmp_path, text, files)
+        return " ".join([*translation.mounts, *translation.notices_of(["web"])])
+
+    assert "swarmlet compose import" not in words({})
+    assert "swarmlet compose import" in words({"data/app.db": b"SQLite format 3\0"})
+
+
 def test_the_old_folder_is_never_guessed(tmp_path):
     with pytest.raises(CliError, match="--from-directory"):
         discovered(tmp_path, 'volumes: ["./uploads:/uploads"]', Server())
