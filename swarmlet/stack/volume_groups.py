@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence, Set
 from contextlib import suppress
+from copy import deepcopy
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
@@ -25,10 +26,12 @@ def plan_claims(
     nodes: Collection[pb.Node],
     *,
     pins_paths: bool = False,
+    deployed: Collection[pb.ServiceSpec] = (),
 ) -> dict[str, pb.Node]:
     """Returns the node for each new volume or path that must be claimed before the services are created.
 
-    Raises FailedPrecondition if volumes that must be together are on different nodes.
+    `deployed` are the stack's present services. Raises FailedPrecondition if volumes that must be together
+    are on different nodes.
     """
     copies = Counter(volume.name for volume in volumes)
     paths = {
@@ -41,11 +44,36 @@ def plan_claims(
     }
     folders = {name for spec in specs for name in _folders(spec)}
     folders -= {name for spec in specs if _may_spread(spec) for name in _folders(spec)}
-    # Each node may have its own folder or path of one name, so these are no reason to refuse.
-    for links in (paths | folders, paths):
-        with suppress(FailedPrecondition):
-            return _plan(specs, volumes, nodes, links)
+    whole = [_with_unnamed(spec, volumes) for spec in specs]
+    # Each node may have its own path of one name, so that is no reason to refuse.
+    with suppress(FailedPrecondition):
+        return _plan(whole, volumes, nodes, paths | folders)
+    if deployed and _are_together([_with_unnamed(spec, volumes) for spec in deployed], volumes, folders):
+        return _plan(whole, volumes, nodes, folders)
+    # Services that are apart already, or were before `down`, go on with a copy of the folder each.
+    with suppress(FailedPrecondition):
+        return _plan(specs, volumes, nodes, paths)
     return _plan(specs, volumes, nodes, set())
+
+
+def _are_together(specs: Iterable[pb.ServiceSpec], volumes: Collection[pb.Volume], links: Set[str]) -> bool:
+    try:
+        _plan(specs, volumes, (), links)
+    except FailedPrecondition:
+        return False
+    return True
+
+
+def _with_unnamed(spec: pb.ServiceSpec, volumes: Iterable[pb.Volume]) -> pb.ServiceSpec:
+    """A copy of the spec that mounts by name the anonymous volumes that its only task takes over."""
+    copy = deepcopy(spec)
+    mounts = copy.task_template.container_spec.mounts
+    covered = {mount.target for mount in mounts if mount.source}
+    for volume in () if _may_spread(spec) else volumes:
+        is_own = volume.is_current and volume.HasField("unnamed") and volume.unnamed.service == spec.name
+        if is_own and volume.unnamed.target not in covered:
+            mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=volume.name, target=volume.unnamed.target)
+    return copy
 
 
 def _plan(

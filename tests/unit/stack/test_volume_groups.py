@@ -20,7 +20,7 @@ def a_spec(*volumes, constraints=(), replicas=1):
     return spec
 
 
-def claims(specs, *, is_claimed=True, **places):
+def claims(specs, *, is_claimed=True, deployed=(), **places):
     nodes = [a_node(name, id=name) for name in ("one", "two")]
     for node in nodes:
         node.description.engine.runtime = "docker"
@@ -28,7 +28,7 @@ def claims(specs, *, is_claimed=True, **places):
         pb.Volume(name=name, node_id=at, hostname=at, exists=True, is_current=is_claimed)
         for name, at in places.items()
     ]
-    return {name: node.id for name, node in plan_claims(specs, volumes, nodes).items()}
+    return {name: node.id for name, node in plan_claims(specs, volumes, nodes, deployed=deployed).items()}
 
 
 def test_volumes_that_a_third_service_mounts_go_to_a_node_that_suits_all():
@@ -80,3 +80,23 @@ def test_services_that_share_a_folder_get_their_volumes_on_one_node():
 )
 def test_a_folder_is_not_claimed_if_its_users_may_run_on_several_nodes(specs):
     assert claims(specs, old="two", other="one") == {}
+
+
+def test_a_service_is_refused_a_folder_that_is_in_use_on_another_node():
+    before, after = [a_spec("folder"), a_spec("old")], [a_spec("folder"), a_spec("folder", "old")]
+
+    with pytest.raises(FailedPrecondition, match="folder on one, old on two"):
+        claims(after, deployed=before, is_claimed=False, folder="one", old="two")
+    assert claims(after, deployed=after, is_claimed=False, folder="one", old="two") == {}
+
+
+def test_a_service_is_refused_a_volume_on_another_node_than_its_anonymous_one():
+    volumes = [pb.Volume(name=name, node_id=name, hostname=name, is_current=True) for name in ("one", "two")]
+    volumes[0].unnamed.MergeFrom(pb.UnnamedVolume(service="web", target="/cache"))
+    before, after = a_spec(), a_spec("two")
+    before.name = after.name = "web"
+
+    with pytest.raises(FailedPrecondition, match="one on one, two on two"):
+        plan_claims([after], volumes, [], deployed=[before])
+    after.task_template.container_spec.mounts[0].target = "/cache"
+    assert plan_claims([after], volumes, [], deployed=[before]) == {}

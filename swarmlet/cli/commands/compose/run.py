@@ -114,7 +114,11 @@ def _prepare(
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
     warn(map(one_line, translation.notices_of([key])))
     claims = plan_claims(
-        stack.services.values(), swarm.volumes, swarm.nodes, pins_paths=swarm.deployed.pins_paths
+        stack.services.values(),
+        swarm.volumes,
+        swarm.nodes,
+        pins_paths=swarm.deployed.pins_paths,
+        deployed=[each.spec for each in swarm.services],
     )
     used = {
         m.source

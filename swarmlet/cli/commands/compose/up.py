@@ -77,7 +77,13 @@ def deploy_project(
         "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
-    claims = plan_claims(stack.services.values(), volumes, nodes, pins_paths=deployed.pins_paths)
+    claims = plan_claims(
+        stack.services.values(),
+        volumes,
+        nodes,
+        pins_paths=deployed.pins_paths,
+        deployed=[each.spec for each in services],
+    )
     plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
