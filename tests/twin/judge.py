@@ -54,7 +54,7 @@ class Row:
     commands: Set[str]
     kinds: Set[str]
     words: str
-    """Of one line. "..." is any text, and SERVICE, FILE and MOUNT are those of the difference."""
+    """Of one line. "..." is any text, and SERVICE, FILE, FOLDER and MOUNT are those of the difference."""
     is_in_advance: bool = False
     """Whether it is about what a program may do later, so that the words were those of an earlier command."""
 
@@ -64,9 +64,10 @@ class Row:
             "...": ".*",
             "SERVICE": re.escape(difference.service),
             "FILE": re.escape(path.name),
+            "FOLDER": rf"\b{re.escape(path.parent.name)}\b",
             "MOUNT": rf"\S*/{re.escape(path.parts[0])}\S*",
         }
-        parts = re.split(r"(\.\.\.|SERVICE|FILE|MOUNT)", self.words)
+        parts = re.split(r"(\.\.\.|SERVICE|FILE|FOLDER|MOUNT)", self.words)
         pattern = "".join(names.get(part) or re.escape(part) for part in parts)
         return verb in self.commands and difference.kind in self.kinds and bool(re.search(pattern, output))
 
@@ -144,7 +145,10 @@ class Judge:
     def _news(self, outcome: Outcome) -> Iterator[Difference]:
         for each in differences(outcome.compose, outcome.swarmlet):
             is_known = (each.subject, each.compose, each.swarmlet) in self._known
-            if not is_known and not _awaits_deployment(outcome, each):
+            is_due = (
+                outcome.verb == "up" and each.service in outcome.started and each.kind in (IMAGE, VARIABLES)
+            )
+            if (is_due or not is_known) and not _awaits_deployment(outcome, each):
                 yield each
 
 

@@ -16,7 +16,7 @@ from itertools import count
 from tests.twin.checkouts import Checkouts
 from tests.twin.judge import COMMAND, REPLICAS, STATUS, TABLE, Difference, Judge, Outcome, View, read_table
 from tests.twin.project import Project, Step
-from tests.twin.sites import IMAGE, Done, Engines, Sites, parse
+from tests.twin.sites import HOST_FOLDER, IMAGE, Done, Engines, Sites, parse
 
 _UP = ("compose", "up")
 _FINAL = (STATUS, REPLICAS)
@@ -105,7 +105,7 @@ class _Twins:
                 self._project.edit(step)
 
     def _commit(self) -> None:
-        self._checkouts.commit(self._project.render(self.name, IMAGE, str(self._sites.host_folder)))
+        self._checkouts.commit(self._project.render(self.name, IMAGE, HOST_FOLDER))
 
     def _command(self, steps: list[Step]) -> None:
         step, verb, sites = steps[-1], verb_of(steps[-1]), self._sites

@@ -27,6 +27,8 @@ from tests.released.sources import ROOT
 
 IMAGE = f"{REGISTRY}/twin"
 NODES, SERVER = ("manager1", "worker1", "worker2"), "worker3"
+HOST_FOLDER = "/srv"
+"""Absolute paths lie below it. Swarmlet would not take one below /tmp for data."""
 TIMEOUT_SECONDS = 240
 _UNHEALTHY = 'HEALTHCHECK --interval=200ms --retries=1 CMD ["false"]'
 
@@ -90,7 +92,7 @@ def parse(output: str) -> dict[str, str]:
 
 class Sites:
     def __init__(self, directory: Path, source: Path) -> None:
-        self.directory, self.host_folder = directory, directory / "host"
+        self.directory = directory
         self.lab = Commands(directory / "lab")
         self._source = source
         self._environment = {
@@ -109,12 +111,11 @@ class Sites:
         self._must("--host", f"unix://{self.lab.directory / SERVER / 'swarmlet.sock'}", "swarm", "leave")
         self._must("node", "rm", "--force", SERVER)
         self.swarm, self.server = Engines(map(self._engine, NODES)), Engines([self._engine(SERVER)])
-        self.host_folder.mkdir()
         for node in (*NODES, SERVER):
             # The hosts share this machine's disk, but an absolute path must be each one's own.
             own = self.directory / f"host-{node}"
             own.mkdir()
-            self._must("lab", "exec", node, "--", "mount", "--bind", str(own), str(self.host_folder))
+            self._must("lab", "exec", node, "--", "mount", "--bind", str(own), HOST_FOLDER)
         for tag in ("1", "2", "unhealthy"):
             archive, changes = _image(tag), [_UNHEALTHY] if tag == "unhealthy" else None
             for client in (*self.swarm.clients, *self.server.clients):

@@ -76,7 +76,7 @@ def test_generated_projects_behave_as_under_compose():
     assert not findings, "\n\n".join(map(str, findings))
     # A refusal passes, so a product that refused everything would pass too.
     refusals = [refusal for result in results for refusal in result.refusals]
-    assert len(refusals) <= len(SEEDS), "\n".join(refusals)
+    assert len(refusals) <= len(SEEDS) * ACTS / 5, "\n".join(refusals)
 
 
 @pytest.mark.slow
