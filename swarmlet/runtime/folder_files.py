@@ -88,6 +88,7 @@ class Folder:
         `origin` has their generation and what git tracked. `mounted_file` is set if tasks mount only that
         entry. Can be repeated after a crash, also with other files.
         """
+        is_for_root = owner is None
         owner = owner or (files.stat().st_uid, files.stat().st_gid)
         with self._lock, _opened(self._directory) as root, self._staged():
             before = _read_record(root)
@@ -95,6 +96,7 @@ class Folder:
                 before = pb.FolderRecord()
             kind = _FileOverlay if mounted_file else _Overlay
             overlay = kind(files, before, self._staging, mount_points, owner, origin or pb.FolderRecord())
+            overlay.inherits_owners = is_for_root
             if overlay.is_done:
                 return
             overlay.stage()
@@ -174,6 +176,9 @@ class Folder:
 class _Overlay:
     """One pass that compares the project's entries, those of the last pass, and those in the folder."""
 
+    inherits_owners = False
+    """A container that starts as root often serves as another user, who then owns the folders."""
+
     def __init__(
         self,
         files: Path,
@@ -231,8 +236,10 @@ class _Overlay:
     def merge(self, folder: int, path: str, entry: _Entry | None = None) -> None:
         """Brings the open directory up to date; `entry` is the project's, unless it has dropped it."""
         if (entry := entry if path else self._project[""]["."]) is not None:
-            if path_key(path) not in self._before.imported:
-                self._give(folder, ".", is_new=path_key(path) not in self._laid)
+            is_new = path_key(path) not in self._laid
+            is_of_a_task = bool(path) and is_new and not self._is_as_the_engine_makes_it(folder)
+            if not is_of_a_task and path_key(path) not in self._before.imported:
+                self._give(folder, ".", is_new=is_new)
                 if entry.version != self._laid.get(path_key(path)):
                     os.fchmod(folder, stat.S_IMODE(entry.mode))
             self.record.laid.append(entry.version)
@@ -272,7 +279,8 @@ class _Overlay:
                 os.mkdir(name, stat.S_IMODE(new.mode), dir_fd=parent)
             with _opened(name, parent=parent) as folder:
                 if not found:
-                    self._laid.pop(path_key(path), None)
+                    os.fchown(folder, *self._owner_in(parent))
+                    os.fchmod(folder, stat.S_IMODE(new.mode))
                 self.merge(folder, path, new)
             return
         if not wants_folder and found and path_key(path) in self._before.imported:
@@ -293,7 +301,18 @@ class _Overlay:
         return not found
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
+        os.chown(staged, *self._owner_in(parent), follow_symlinks=False)
         os.rename(staged, name, dst_dir_fd=parent)
+
+    def _owner_in(self, parent: int) -> tuple[int, int]:
+        """Returns the owner for a new entry of the open directory."""
+        found = os.fstat(parent)
+        return (found.st_uid, found.st_gid) if self.inherits_owners else self.owner
+
+    def _is_as_the_engine_makes_it(self, folder: int) -> bool:
+        """Whether the open directory may be only a mount point, or a folder above one."""
+        found = os.fstat(folder)
+        return found.st_uid == self._staging.parent.stat().st_uid and stat.S_IMODE(found.st_mode) == 0o755
 
     def _keep(self, path: str, found: str) -> None:
         self.record.left.append(found)

@@ -238,3 +238,32 @@ def test_a_volume_takes_over_what_a_task_wrote_to_its_own_copy(volume, tmp_path)
     assert folder_copies.hand_over(kept, "/srv/site", volume.folder) == []
     assert volume.files() == SECOND | {"uploads/1": "upload", "unzipped": "old time", "same": "edited"}
     assert not kept.exists()
+
+
+def owner_and_mode(path):
+    return path.stat().st_uid, path.stat().st_mode & 0o777
+
+
+@pytest.mark.parametrize(("uid", "mode"), [(33, 0o755), (0, 0o777)])
+@pytest.mark.root
+def test_a_tasks_folder_keeps_its_owner_and_mode_when_the_project_gets_it_too(volume, uid, mode):
+    volume.lay({"theme": "1"})
+    write(volume.data, {"uploads/1": "1"})
+    os.chown(volume.data / "uploads", uid, uid)
+    (volume.data / "uploads").chmod(mode)
+
+    for theme in "23":
+        volume.lay({"theme": theme, "uploads/.gitkeep": ""})
+
+        assert owner_and_mode(volume.data / "uploads") == (uid, mode)
+
+
+@pytest.mark.parametrize(("user", "expected"), [(None, 33), ((70, 70), 70)])
+@pytest.mark.root
+def test_new_entries_belong_to_the_services_user_or_else_to_the_owner_of_their_folder(volume, user, expected):
+    volume.lay({"plugins/a": "1"}, owner=user)
+    os.chown(volume.data / "plugins", 33, 33)
+
+    volume.lay({"plugins/a": "2", "plugins/new/b": "b"}, owner=user)
+
+    assert {path.stat().st_uid for path in (volume.data / "plugins").rglob("*")} == {expected}
