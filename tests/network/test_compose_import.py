@@ -46,9 +46,13 @@ FILES = {
               - ./nginx.conf:/nginx.conf:ro
               - ${ARCHIVE}:/archive
               - /sessions
+          admin:
+            <<: *quick
+            profiles: [admin]
+            volumes: ["./exports:/exports"]
         volumes: {data: {}}
         """,
-    ".gitignore": "media\nsite/uploads/*.jpg\n",
+    ".gitignore": "media\nexports\nsite/uploads/*.jpg\n",
     "site/index": "first",
     "site/uploads/default.png": "default",
     "config.json": "as shipped",
@@ -69,7 +73,7 @@ LISTING = """
 
 
 @dataclass
-class Shop:
+class MovingProject:
     """One project: a clone on the old server, which Compose runs, and a newer one on the user's computer."""
 
     lab: Commands
@@ -123,6 +127,7 @@ class Shop:
         insert = ("compose", "exec", "-T", "db", *psql("insert into rows select generate_series(1, 500)"))
         self.lab.until(lambda: self.docker(*insert, may_fail=True), "the rows", timeout=120)
         self.docker("compose", "exec", "-T", "web", "sh", "-ec", WORK)
+        self.docker("compose", "run", "--rm", "-T", "admin", "sh", "-c", "echo orders >/exports/csv")
         return self.docker("compose", "exec", "-T", "web", "sh", "-c", LISTING)
 
     def inside(self, service, *command):
@@ -194,7 +199,7 @@ def computer(engine):
 
 
 def test_data_comes_from_a_server_that_has_become_a_node(lab, engine, computer):
-    shop = Shop(lab, "blog", *computer[:2])
+    shop = MovingProject(lab, "blog", *computer[:2])
     stored = shop.start_on_old_server()
 
     assert "still write to the data: blog-db-1, blog-web-1" in shop.compose("import", engine, fails=True)
@@ -216,6 +221,7 @@ def test_data_comes_from_a_server_that_has_become_a_node(lab, engine, computer):
     assert shop.sql("select count(*) from rows") == "500"
     assert shop.inside("web", "sh", "-c", LISTING) == stored
     assert shop.inside("web", "busybox", "cat", "/site/index", "/site/uploads/default.png") == "seconddefault"
+    assert "orders" in shop.compose("run", "-T", "--pull", "never", "admin", "busybox", "cat", "/exports/csv")
     shop.compose("down")
 
 
@@ -223,7 +229,7 @@ def test_data_comes_through_ssh_from_a_server_that_is_no_node_also_after_a_first
     root, environment, server = computer
     lab.swarmlet("swarm", "leave", node=OLD)
     lab.swarmlet("node", "rm", "--force", OLD)
-    shop = Shop(lab, "shop", root, environment)
+    shop = MovingProject(lab, "shop", root, environment)
     stored = shop.start_on_old_server()
     shop.docker("compose", "stop")
     shop.compose("up", "--pull", "never")

@@ -220,7 +220,7 @@ class Discovery:
         }
         for source in sorted(sources - self._explained):
             if not is_path(source) or is_data_path(source):
-                self._omit(source, "no service mounts it. One with a profile needs --profile")
+                self._omit(source, "no service mounts it")
         if not self._containers:
             self.omissions.append(
                 "anonymous volumes, if there were any: no container is left to tell which they are"

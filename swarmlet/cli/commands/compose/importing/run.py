@@ -10,8 +10,11 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import COMPOSE_IMPORT_LEVEL, require_feature
 from swarmlet.cli.client import Client
+from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.edits import first_line
 from swarmlet.cli.commands.compose.importing import transfer
 from swarmlet.cli.commands.compose.importing.archive import Contents
 from swarmlet.cli.commands.compose.importing.discovery import Discovery, is_running, is_task, writers
@@ -24,8 +27,9 @@ from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
 from swarmlet.compose.up.contents import NAMES_MAX, listed
+from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.translation import translate
+from swarmlet.compose.up.translation import Translation, translate
 from swarmlet.rules.storage import is_shared
 from swarmlet.rules.volumes import describe_claimed, import_name, is_path
 from swarmlet.util.plurals import counted
@@ -38,12 +42,13 @@ def import_project(
     name = application.origin.name
     application.project.findings.check()
     require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)
-    translation = translate(application, read_swarm(client, name).deployed)
+    translation, omissions = _translate(application, keys, read_swarm(client, name).deployed)
     chosen = client.get(pb.Node, given["node"]) if given["node"] else None
     server = OldServer(address, name)
     with server.opened():
         found = Discovery(server, translation, given["from_project"] or name, given["from_directory"])
         found.search(keys)
+        found.omissions += omissions
         nodes = client.find(pb.Node)
         old_node_id = transfer.find_old_node(client, server, nodes)
         swarm = Swarm(nodes, client.find(pb.Volume), old_node_id)
@@ -64,6 +69,24 @@ def import_project(
         raise CliError(f"{server} has no data that can be brought for project {name}")
     if not given["dry_run"]:
         _say(job.conclusion())
+
+
+def _translate(
+    application: Application, keys: Sequence[str], deployed: Deployed
+) -> tuple[Translation, list[str]]:
+    """Translates the named services, or else those of all profiles. Also returns what that leaves out."""
+    if keys or not application.inactive:
+        return translate(application, deployed), []
+    try:
+        whole = project.read([*application.project.section("services"), *application.inactive])
+        whole.project.findings.check()
+        return translate(whole, deployed), []
+    except SwarmletError as error:
+        names = ", ".join(sorted(application.inactive))
+        omission = (
+            f"the data of services with a profile ({names}), unless you give --profile: {first_line(error)}"
+        )
+        return translate(application, deployed), [omission]
 
 
 @dataclass
