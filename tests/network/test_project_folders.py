@@ -206,6 +206,9 @@ services:
         lab.swarmlet("service", "restart", "saver_app")
         assert saver.inside("app", "cat /app/config.json") == "8"
 
+        lab.swarmlet("compose", "-p", "saver", "cp", str(saver.folder / "code"), "app:/app/config.json")
+        assert saver.inside("app", "cat /app/config.json") == "2"
+
     def test_a_service_that_never_wrote_fails_over_and_one_that_did_waits(self, lab, project):
         text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
         code = project("code", {"compose.yaml": text, "main.py": "1"})

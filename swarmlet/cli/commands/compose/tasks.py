@@ -29,12 +29,16 @@ from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
 
 # Both get the source and the destination, and run in the task or here. Only the source's name is unpacked.
+# A file that is mounted by itself cannot be replaced, only rewritten.
 _PACK = 'cd -- "$(dirname -- "$1")" && tar cf - "./$(basename -- "$1")"'
 _UNPACK = """name=$(basename -- "$1")
 if [ "$name" = . ]; then mkdir -p -- "$2" && exec tar xof - -C "$2"; fi
 if [ -d "$2" ]; then exec tar xof - -C "$2" "./$name"; fi
-new=$(mktemp -d -- "$2.XXXXXX") && trap 'rm -rf -- "$new"' EXIT &&
-tar xof - -C "$new" "./$name" && mv -- "$new/$name" "$2"
+new=$(mktemp -d -- "$2.XXXXXX" 2>/dev/null || mktemp -d) && trap 'rm -rf -- "$new"' EXIT &&
+tar xof - -C "$new" "./$name" || exit
+if [ -f "$2" ] && [ -f "$new/$name" ]
+then mv -f -- "$new/$name" "$2" 2>/dev/null || cat -- "$new/$name" >"$2"
+else mv -- "$new/$name" "$2"; fi
 """
 
 _COMMAND: dict[str, Any] = {"cls": Command, "interspersed": False, "completes": by_position(project.complete)}
