@@ -47,7 +47,7 @@ class Storage(NamedTuple):
             return f"the node's path {self.source}"
         if self.type == pb.MOUNT_TYPE_TMPFS:
             return "a folder in memory"
-        return f"volume {self.source}" if self.source else "a volume without a name"
+        return f"volume {self.source}" if self.source else "an anonymous volume"
 
 
 def is_data_path(path: str) -> bool:

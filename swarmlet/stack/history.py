@@ -34,6 +34,17 @@ class ServiceHistory:
         return role
 
     @property
+    def files_deployed_ns(self) -> int:
+        """When the service got its present secrets and configs, by the leader's clock; 0 if unknown."""
+        present = versions_of(self.service.spec)
+        since_ns = 0
+        for entry in reversed(self.entries):
+            if versions_of(entry.revision.spec) != present:
+                break
+            since_ns = entry.revision.created_at.ToNanoseconds()
+        return since_ns
+
+    @property
     def runs_once(self) -> bool:
         mode = self.service.spec.mode
         return self.role.must_complete or (is_job(mode) and not schedule_of(mode))

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from copy import deepcopy
 
 import yaml
 
 from swarmlet.api import pb
 from tests.sim.clusterworld import run_in
-from tests.sim.hosts import manager_on
+from tests.sim.hosts import EPOCH, manager_on
 from tests.sim.test_daily_work import story
 
 RUN = ("run", "--rm", "--interactive=false", "--pull=never")
@@ -33,7 +34,7 @@ async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(sho
     assert "compose up" not in await shop.compose("restart", "web")
 
     shop.write(password="two", **{"web.conf": "two"})
-    assert "Mount of web: ./web.conf" in await shop.compose("restart", "web")
+    assert "web: bringing password, web.conf." in await shop.compose("restart", "web")
     assert (shop.files_of_web(), shop.started) == ((b"two", b"two"), ["web", "web"])
 
     await shop.compose("stop")
@@ -202,3 +203,53 @@ async def test_up_fails_if_another_deployment_has_overtaken_it(shop):
     output, _ = await asyncio.gather(shop.up(web="ok:2", status=1), overtake())
 
     assert "another deployment has changed shop_web meanwhile" in output
+
+
+@story
+async def test_restart_brings_no_files_that_are_older_than_the_deployed_ones(shop):
+    shop.write(**{"web.conf": "broken"})
+    await shop.up()
+    os.utime(shop._directory / "web.conf", (EPOCH.timestamp(),) * 2)
+    await shop.compose("rollback")
+
+    assert "(web: mounted files that are older here)" in await shop.compose("restart", "web")
+    assert shop.files_of_web() == (b"one", b"one")
+
+    shop.write(**{"web.conf": "mended"})
+    await shop.compose("restart", "web")
+    assert shop.files_of_web() == (b"one", b"mended")
+
+
+@story
+async def test_restart_brings_no_edit_together_with_an_outdated_file(shop):
+    (shop._directory / "site").mkdir()
+    shop.write(**{"site/a": "colleague's", "site/b": "one"})
+    shop.services["web"]["volumes"].append("./site:/site:ro")
+    await shop.up()
+    shop.write(**{"site/a": "not pulled", "site/b": "two"})
+    os.utime(shop._directory / "site/a", (EPOCH.timestamp(),) * 2)
+
+    assert "older here" in await shop.compose("restart", "web")
+
+    shop.write(**{"site/a": "colleague's"})
+    os.utime(shop._directory / "site/a", (EPOCH.timestamp(),) * 2)
+    assert "web: bringing site/b." in await shop.compose("restart", "web")
+
+
+@story
+async def test_up_does_not_blank_deployed_values_for_variables_that_are_not_set(shop):
+    shop.services["web"]["environment"] = {"A": "db://${PASS_A}@db", "B": "${NEVER_SET}", "C": "10"}
+    shop.services["db"]["command"] = "--password ${PASS_B}"
+    shop.write(**{".env": "PASS_A=hush\nPASS_B=hush"})
+    await shop.up()
+    shop.services["web"]["environment"]["C"] = "1"
+    await shop.up()
+    (shop._directory / ".env").unlink()
+
+    refusal = await shop.up(status=1)
+
+    assert "the deployed services have values for PASS_A, PASS_B," in refusal
+    assert ("hush" in refusal, shop.started) == (False, [])
+    shop.write(**{".env": "PASS_A=\nPASS_B=hush"})
+    await shop.up()
+    assert "A=db://@db" in shop.spec("web").task_template.container_spec.env

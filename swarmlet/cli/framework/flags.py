@@ -55,7 +55,7 @@ leave_docker_flags = together(
         metavar="user@host",
         help="A manager of that Docker swarm, if the host is a worker (default: the one that was imported)",
     ),
-    BoolFlag.option("--allow-data-loss", help="Move it even if volumes without a name have files"),
+    BoolFlag.option("--allow-data-loss", help="Move it even if anonymous volumes have files"),
 )
 ids_flag = BoolFlag.option("-q", "--quiet", help="Only display IDs")
 detach_flag = BoolFlag.option(

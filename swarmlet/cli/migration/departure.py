@@ -105,7 +105,7 @@ def unnamed_losses(engine: Engine, hostname: str) -> Iterator[pb.Loss]:
             yield pb.Loss(
                 kind=pb.LOSS_KIND_EMPTY_VOLUME,
                 text=f"service {service} would get an empty volume at {target}, and its files would stay "
-                "in a volume without a name",
+                "in an anonymous volume",
                 remedy=f"while it writes nothing, copy them from volume {name} on {hostname} to a named "
                 "volume, and mount that, in Docker and in its file",
             )

@@ -56,6 +56,8 @@ class Contents:
         self._untracked: set[Path] = set()
         self.databases: set[Path] = set()
         """Those in the archive."""
+        self.edited: list[Path] = []
+        """The files that the archive adds to the deployed ones, changes or removes."""
 
     def list_entries(self) -> list[folders.Entry]:
         """What this checkout has to send."""
@@ -70,7 +72,16 @@ class Contents:
         self._untracked = {
             self._topmost(p) for p, m in members.items() if m.git == UNTRACKED and _is_file(p, m)
         }
+        if self._deployed and self._checkout:
+            # A folder that appears here with local data is no change of the project.
+            needed = {*self._before, *(path.parent for path in members)}
+            members = {p: m for p, m in members.items() if p in needed or p not in self._withheld}
         self._carry_over(members, removes_untracked=removes_untracked)
+        self.edited = [
+            path
+            for path in {*members, *self._before}
+            if _content(members.get(path)) != _content(self._before.get(path))
+        ]
         self.databases = {path for path, each in members.items() if folders.begins_database(path, each.data)}
         for data, archive in self._deployed.items():
             # A commit alone, or an upgrade of Swarmlet, must not replace the tasks.
@@ -91,7 +102,7 @@ class Contents:
             yield (
                 f"NOT sent, since it looks like this computer's data: {self._names(self._withheld, 10)}. "
                 f"If it belongs to the project, add it to git, or list it below {EXTENSION}.files"
-            ) + ("" if self._deployed else f". {HOW_TO_IMPORT}")
+            ) + ("" if self._sources.was_sent(self._source) else f". {HOW_TO_IMPORT}")
         if self._kept:
             reason = self._sources.git_failures.get(self._source, "git is not known to have tracked them")
             way = f". {REMOVE_FLAG} removes them" if not all(map(self._is_like_data, self._kept)) else ""
@@ -239,6 +250,11 @@ def listed(names: Sequence[str], count: int) -> str:
 
 def _is_file(path: Path, member: Member) -> bool:
     return not member.is_folder and path.name not in PLACEHOLDERS
+
+
+def _content(member: Member | None) -> Member | None:
+    """What a task sees of a file; None for a folder."""
+    return None if member is None or member.is_folder else member._replace(git="")
 
 
 def _is_empty(folder: Path) -> bool:

@@ -85,6 +85,8 @@ class Mounts:
         """By service: the files that are removed, kept or not sent."""
         self.databases: dict[str, set[str]] = {}
         """By volume: the paths of the databases among the project's files."""
+        self.edited: dict[str, list[Path]] = {}
+        """By config: the paths that differ from the deployed ones, if the config does."""
         self.missing_volumes: dict[str, list[str]] = {}
         """By service: the external volumes that no node has."""
         self.risks: dict[str, list[str]] = {}
@@ -276,7 +278,7 @@ class Mounts:
         declared = self._project.section("volumes").get(source, {})
         name = declared.get("name") or f"{self._stack}_{source}"
         if not source:
-            return f"{pinned}volume without a name"
+            return f"{pinned}anonymous volume"
         if declared.get("external") and name in (self._deployed.remote_volumes or ()):
             return f"external volume {name}"
         if declared.get("external") and name not in self._deployed.volumes:
@@ -411,6 +413,7 @@ class Mounts:
                 "labels": {SOURCE_LABEL: self._relative(source)},
                 "content": data[start : start + PART_BYTES].decode(errors="surrogateescape"),
             }
+            self.edited[config] = contents.edited if contents else [source]
             details = {"mode": mode & 0o777} if is_plain else {"x-archive-part": number}
             parts.append({"source": f"/{config}", **details})
         return parts, entries

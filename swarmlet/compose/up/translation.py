@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb
@@ -58,6 +59,8 @@ class Translation:
     """The paths of the project of which each task gets a copy."""
     risks: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """By service: why a node might delete files that git did not track."""
+    edited: Mapping[str, Sequence[Path]] = field(default_factory=dict)
+    """By config of a mount: the paths that differ from the deployed ones, if the config does."""
 
     def notices_of(self, keys: Iterable[str]) -> list[str]:
         """Those of these services, each once."""
@@ -135,6 +138,7 @@ def translate(
         mounts.sources,
         mounts.copied,
         risks=mounts.risks,
+        edited=mounts.edited,
     )
 
 

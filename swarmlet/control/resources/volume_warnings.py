@@ -95,7 +95,7 @@ def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str
     if not new:
         return ""
     return (
-        f"service {spec.name} mounts a volume without a name at {', '.join(sorted(new))}: each task starts "
+        f"service {spec.name} mounts an anonymous volume at {', '.join(sorted(new))}: each task starts "
         "with a new one. To keep using its data, give it a name and use --pin-volumes"
     )
 

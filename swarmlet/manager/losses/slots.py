@@ -49,7 +49,7 @@ class Data:
     """It is on a shared file system, so other nodes may have it too."""
 
     def __str__(self) -> str:
-        return "volume without a name" if self.is_unnamed else describe_claimed(self.name)
+        return "anonymous volume" if self.is_unnamed else describe_claimed(self.name)
 
 
 @dataclass(frozen=True)

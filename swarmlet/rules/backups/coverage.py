@@ -111,7 +111,7 @@ def inner_volumes(spec: pb.ServiceSpec, task: pb.Task) -> Iterator[tuple[str, st
         if is_inside and needs_backup(spec, volume.target):
             reason = (
                 f"what {spec.name} writes to {volume.target} is not in the volume at {outer.target}, but in "
-                f"one without a name that its image declares there. Mount the named volume at {volume.target}"
+                f"an anonymous one that its image declares there. Mount the named volume at {volume.target}"
             )
             yield volume.name, reason
 

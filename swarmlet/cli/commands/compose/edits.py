@@ -6,11 +6,13 @@ or says in one line that they differ.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import click
@@ -19,31 +21,38 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
-from swarmlet.cli.commands.compose.up import Swarm, news, read_swarm, with_only
+from swarmlet.cli.commands.compose.unset_variables import lost_variables
+from swarmlet.cli.commands.compose.up import Swarm, read_swarm, with_only
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose import IMAGE_LABEL
+from swarmlet.compose.up.contents import listed
 from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, translate
+from swarmlet.stack.history import Histories
 from swarmlet.stack.plan import Plan, ServiceChange, make_plan
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import State, read_state
 
 _FILES = "mounted files"
+_OLDER_FILES = "mounted files that are older here"
 _STORING = {"allow_data_loss": False, "detach": False, "quiet": True, "wait_timeout": None}
 
 
 @dataclass(frozen=True)
 class _Edits:
+    directory: Path
     translation: Translation
     plan: Plan
     state: State
     kinds: Mapping[str, Sequence[str]]
     """By key, what differs in each service that does."""
+    paths: Mapping[str, Sequence[Path]]
+    """By key, the files of this computer that differ."""
 
 
 def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
@@ -53,26 +62,39 @@ def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
 
 
 def bring_files(
-    client: Client, services: Sequence[pb.Service], starting: Sequence[pb.ServiceSpec]
+    client: Client, services: Sequence[pb.Service], starting: Sequence[pb.ServiceSpec], histories: Histories
 ) -> Translation | None:
     """Gives the specs in `starting` their edited files, and warns of all other edits of the services.
 
     Returns the translation if any has got files. A service whose image, variables or settings differ too
-    keeps its files, as the new ones may need those.
+    keeps its files, as the new ones may need those. So does one for which a differing file is older than
+    its deployment: that is no edit, but a checkout that is behind, or a release that was rolled back.
     """
     edits = _compare(client, services)
     if edits is None:
         return None
     specs = {spec.name: spec for spec in starting}
-    edited = [c for c in edits.plan.services if c.spec.name in specs and edits.kinds.get(c.key) == [_FILES]]
+    kinds = dict(edits.kinds)
+    edited = []
+    for change in edits.plan.services:
+        if change.spec.name not in specs or kinds.get(change.key) != [_FILES]:
+            continue
+        deployed_ns = histories[change.spec.name].files_deployed_ns
+        if all(_modified_ns(path) > deployed_ns for path in edits.paths[change.key]):
+            edited.append(change)
+            del kinds[change.key]
+        else:
+            kinds[change.key] = [_OLDER_FILES]
     keys = {change.key for change in edited}
-    _warn({key: kinds for key, kinds in edits.kinds.items() if key not in keys})
+    _warn(kinds)
     unchanged = {c.key for c in edits.plan.services if c.spec.name in specs and c.key not in edits.kinds}
     warn(map(one_line, edits.translation.notices_of(sorted(keys | unchanged))))
     if not edited:
         return None
-    for line in news(replace(edits.plan, services=edited), edits.translation.mounts):
-        click.echo(one_line(line))
+    for change in edited:
+        names = sorted(os.path.relpath(path, edits.directory) for path in edits.paths[change.key])
+        shown = listed(names[:10], len(names)) or "the edited files"
+        click.echo(one_line(f'{change.key}: bringing {shown}. "swarmlet compose rollback" undoes that'))
     used = {key for change in edited for key in versions_of(change.spec)}
     payloads = [each for each in edits.plan.payloads if (each.kind, each.spec.name) in used]
     store_objects(client, replace(edits.plan, payloads=payloads, networks=()), edits.state)
@@ -107,13 +129,8 @@ def translate_with(
         )
     except SwarmletError:
         application, translation = attempt(keys)
-    deployed = {service.spec.name: service.spec for service in swarm.services}
-    specs = (translation.stack.services[key] for key in keys)
-    written = (application.project.section("services")[key].get("environment", {}) for key in keys)
-    passed_on = {name for environment in written for name, value in environment.items() if value is None}
-    unset = ", ".join(sorted({*application.project.variables.missing, *passed_on}))
-    if unset and any(_lacks_values(spec, deployed[spec.name]) for spec in specs if spec.name in deployed):
-        raise CliError(f"they need variables that are not set here: {unset}")
+    if lost := lost_variables(application, keys, swarm.services):
+        raise CliError(f"they need variables that are not set here: {', '.join(lost)}")
     return application, translation, swarm
 
 
@@ -155,9 +172,19 @@ def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
     except (SwarmletError, CliError) as error:
         click.echo(f"Using what is deployed, without a look at the files: {first_line(error)}", err=True)
         return None
-    inline = _inline_objects(application)
+    # Compose does not renew these secrets and configs either.
+    inline = {name for name, each in _objects(application) if "file" not in each}
     kinds = {change.key: sorted({*_differences(change, inline)}) for change in plan.services}
-    return _Edits(translation, plan, state, {key: found for key, found in kinds.items() if found})
+    sources = {
+        **translation.edited,
+        **{name: [Path(each["file"])] for name, each in _objects(application) if "file" in each},
+    }
+    paths = {
+        change.key: sorted({path for name in _other_versions(change) for path in sources.get(name, ())})
+        for change in plan.services
+    }
+    differing = {key: found for key, found in kinds.items() if found}
+    return _Edits(application.origin.directory, translation, plan, state, differing, paths)
 
 
 def _keys_of(application: Application, services: Sequence[pb.Service]) -> list[str]:
@@ -166,30 +193,23 @@ def _keys_of(application: Application, services: Sequence[pb.Service]) -> list[s
     return [key for key in keys if service_name(application.origin.name, key) in names]
 
 
-def _lacks_values(spec: pb.ServiceSpec, deployed: pb.ServiceSpec) -> bool:
-    """Whether a value is the deployed one with parts left out, as happens with variables that are not set."""
-
-    def texts(of: pb.ServiceSpec) -> dict[str, str]:
-        container = of.task_template.container_spec
-        return {
-            **dict(entry.partition("=")[::2] for entry in container.env),
-            **{mount.target: mount.source for mount in container.mounts},
-            "": " ".join([*container.command, *container.args]),
-        }
-
-    def is_part(text: str, whole: str) -> bool:
-        left = iter(whole)
-        return text != whole and all(character in left for character in text)
-
-    before = texts(deployed)
-    return any(is_part(text, before.get(name, text)) for name, text in texts(spec).items())
-
-
-def _inline_objects(application: Application) -> set[str]:
-    """The names of the secrets and configs that come from no file. Compose does not renew them either."""
+def _objects(application: Application) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yields the secrets and configs of the files, each with its name in the swarm."""
     found = replace(application.project, stack=application.origin.name)
-    every = ((kind, *item) for kind in ("configs", "secrets") for item in found.section(kind).items())
-    return {object_name(found.name_of(kind, key)) for kind, key, each in every if "file" not in each}
+    for kind in ("configs", "secrets"):
+        for key, each in found.section(kind).items():
+            yield object_name(found.name_of(kind, key)), each
+
+
+def _other_versions(change: ServiceChange) -> set[str]:
+    """The names of the secrets and configs that the change gives the service, or takes from it."""
+    old = versions_of(change.current.spec) if change.current else {}
+    return {name for (_, name), _ in versions_of(change.requested).items() ^ old.items()}
+
+
+def _modified_ns(path: Path) -> int:
+    """A file that is missing counts as removed when its folder was last changed."""
+    return next(each for each in (path, *path.parents) if os.path.lexists(each)).lstat().st_mtime_ns
 
 
 def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str]:
@@ -201,7 +221,7 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
         yield "image"
     if containers[0].env != containers[1].env:
         yield "variables"
-    for (_, name), _ in versions_of(new).items() ^ versions_of(old).items():
+    for name in _other_versions(change):
         yield "variables" if name in inline else _FILES
     targets = [
         ({each.file.name for each in container.configs}, {each.file.name for each in container.secrets})
@@ -223,8 +243,6 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
 
 def _warn(kinds: Mapping[str, Sequence[str]]) -> None:
     if kinds:
-        listed = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
-        text = (
-            f'The project\'s files differ from what is deployed ({listed}): "swarmlet compose up" brings them'
-        )
-        click.echo(one_line(text), err=True)
+        summary = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
+        text = f"The project's files differ from what is deployed ({summary})"
+        click.echo(one_line(f'{text}: "swarmlet compose up" brings them'), err=True)

@@ -66,7 +66,7 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
             mode.replicas, mode.stopped_replicas = 0, mode.replicas
         specs.append(spec)
     _check_timeout(given, services)
-    brought = bring_files(client, services, starting) if verb != "stop" else None
+    brought = bring_files(client, services, starting, histories) if verb != "stop" else None
     plan, state = result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop"))
     # With new files it is a deployment, which "compose rollback" undoes.
     carry_out(client, replace(plan, is_deployment=brought is not None), state, given)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -25,10 +25,11 @@ if TYPE_CHECKING:
     from swarmlet.compose.up.reader import Application
 
 
-def read(selected: Sequence[str]) -> Application:
+def read(selected: Sequence[str], variables: Mapping[str, str] | None = None) -> Application:
+    """Reads the project, with `variables` beside those of the environment."""
     from swarmlet.compose.up.reader import read_application
 
-    return read_application(_origin(), _read_file, selected)
+    return read_application(_origin(variables), _read_file, selected)
 
 
 def has_files() -> bool:
@@ -56,7 +57,10 @@ def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service
 
     found = {service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))}
     if missing := [key for key in keys if service_name(stack, key) not in found]:
-        hint = f'. If the files have it, "swarmlet compose up {missing[0]}" deploys it'
+        hint = (
+            f'. If the files have it, "swarmlet compose up {missing[0]}" deploys it, and '
+            f'"swarmlet compose run {missing[0]} COMMAND" runs a command with its volumes'
+        )
         raise CliError(f"no such service in project {stack}: {', '.join(missing)}{hint}")
     return [found[service_name(stack, key)] for key in keys] or [*found.values()]
 
@@ -91,10 +95,10 @@ def _options() -> Options:
     return Options(**group.params)
 
 
-def _origin() -> Origin:
+def _origin(variables: Mapping[str, str] | None = None) -> Origin:
     from swarmlet.compose.up.discovery import discover
 
-    return discover(_options(), os.environ, Path.cwd(), _read_file)
+    return discover(_options(), {**os.environ, **(variables or {})}, Path.cwd(), _read_file)
 
 
 def _read_file(path: Path) -> bytes:

@@ -14,6 +14,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.project import warnings_of
+from swarmlet.cli.commands.compose.unset_variables import lost_variables
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.options import GlobalOptions
@@ -62,6 +63,12 @@ def deploy_project(
         warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and given["no_deps"] else stack
+    if lost := lost_variables(application, stack.services, services):
+        raise CliError(
+            f"the deployed services have values for {', '.join(lost)}, which would be emptied. Bring the "
+            f'.env file that the project was deployed with, or write "{lost[0]}=" there for an empty value. '
+            "Nothing was changed"
+        )
     translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:

@@ -56,6 +56,16 @@ def test_builds_and_settings_arrive_but_not_this_computer_s_data(shop):
     assert "computer's data: app.db, app.db-shm, app.db-wal, media/, pg/, uploads/." in said(translation)
 
 
+def test_local_uploads_that_appear_later_change_nothing(shop):
+    commit(shop, {".gitignore": "uploads\n", "site/main.py": ""})
+    first = mounting(shop, "./site:/app")
+
+    second = mounting(shop, "./site:/app", deployed=deployed_by(first), files={"site/uploads/test.jpg": ""})
+
+    assert packed(second) == packed(first)
+    assert "computer's data: uploads/." in said(second)
+
+
 @pytest.mark.parametrize(("has_git", "line"), [(True, "1 file, sent"), (False, "NOT sent")])
 def test_only_git_can_say_that_a_folder_for_data_has_files_of_the_project(shop, has_git, line):
     (commit if has_git else write)(shop, {"red/flows.json": "[]"})

@@ -360,5 +360,5 @@ def test_a_file_that_is_also_in_a_mounted_folder_is_said_to_be_two_copies(tmp_pa
 def test_a_volume_without_a_name_is_said_to_have_its_earlier_data(tmp_path):
     after_down = Deployed(unnamed={("shop_web", "/cache"): "0123"})
 
-    assert mounting(tmp_path, "/cache").mounts[0].endswith("without a name")
+    assert mounting(tmp_path, "/cache").mounts[0].endswith("anonymous volume")
     assert mounting(tmp_path, "/cache", deployed=after_down).mounts[0].endswith("with its earlier data")
