@@ -253,3 +253,14 @@ async def test_up_does_not_blank_deployed_values_for_variables_that_are_not_set(
     shop.write(**{".env": "PASS_A=\nPASS_B=hush"})
     await shop.up()
     assert "A=db://@db" in shop.spec("web").task_template.container_spec.env
+
+
+@story
+async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(shop):
+    checkout = shop._directory / "shop-main"
+    checkout.mkdir()
+    (checkout / "compose.yaml").write_text("services: {web: {image: 'ok:1'}}")
+    words = ("compose", "--project-directory", str(checkout))
+
+    assert 'write "name: shop"' in await shop.run(*words, "up", "--dry-run", "--pull=never")
+    assert "name: shop" not in await shop.run(*words, "-p", "staging", "up", "--dry-run", "--pull=never")

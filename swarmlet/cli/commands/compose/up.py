@@ -11,6 +11,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.project import warnings_of
@@ -23,6 +24,7 @@ from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import Deployed, find_deployed
+from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.stale_files import stale_file_warnings
 from swarmlet.compose.up.translation import Translation, translate, with_builds
@@ -73,6 +75,8 @@ def deploy_project(
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
+    if not services and origin.name == origin.directory.name.lower():
+        warn(map(one_line, _same_projects(client, stack)))
     prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
     known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
     orphans = sorted({service.spec.name for service in services} - known)
@@ -100,6 +104,18 @@ def deploy_project(
     warn(map(one_line, translation.notices_of(stack.services)))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn_of_stale_files(client, list(stack.services.values()), translation)
+
+
+def _same_projects(client: Client, stack: Stack) -> Iterator[str]:
+    """Yields a hint for each deployed project with these services: this may be another checkout of it."""
+    deployed = client.find(pb.Service)
+    names = {service.spec.name for service in deployed}
+    for other in sorted({service.spec.labels.get(STACK_LABEL, "") for service in deployed} - {""}):
+        if all(service_name(other, key) in names for key in stack.services):
+            yield (
+                f"Project {stack.name} is new, and named after its folder. If you meant project {other}, "
+                f'which has the same services, write "name: {other}" at the top of the file'
+            )
 
 
 def warn_of_stale_files(client: Client, specs: Sequence[pb.ServiceSpec], translation: Translation) -> None:
