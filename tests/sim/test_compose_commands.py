@@ -264,3 +264,13 @@ async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(sho
 
     assert 'write "name: shop"' in await shop.run(*words, "up", "--dry-run", "--pull=never")
     assert "name: shop" not in await shop.run(*words, "-p", "staging", "up", "--dry-run", "--pull=never")
+
+
+@story
+async def test_commands_say_when_they_include_a_service_of_another_profile(shop):
+    shop.services["tool"] = {"image": "ok:1", "profiles": ["tools"]}
+    await shop.up("tool")
+
+    assert "not enabled" not in await shop.compose("--profile", "tools", "restart")
+    for verb in ("stop", "down"):
+        assert "whose profile is not enabled: tool" in await shop.compose(verb)

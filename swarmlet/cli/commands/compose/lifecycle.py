@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any
@@ -12,6 +13,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
+from swarmlet.api.errors import SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.pushed_images import is_pushed
@@ -26,6 +28,7 @@ from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.requests import warn
 from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.compose.up.names import service_name
 from swarmlet.rules.backups.coverage import describe_paths
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.storage import storages
@@ -38,6 +41,8 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
     services = project.services(client, name, keys)
+    if not keys:
+        _name_inactive(name, services)
     specs, starting, left = [], [], []
     for service in services:
         history = histories[service.spec.name]
@@ -73,6 +78,14 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
     if brought is not None:
         warn_of_stale_files(client, starting, brought)
     fail_with(left)
+
+
+def _name_inactive(name: str, services: Sequence[pb.Service]) -> None:
+    """Says which of the services Docker Compose would leave alone. Commands need no files, so they count."""
+    deployed = {service.spec.name for service in services}
+    with suppress(SwarmletError):
+        if keys := sorted(key for key in project.read(()).inactive if service_name(name, key) in deployed):
+            warn([f"Including services whose profile is not enabled: {', '.join(keys)}"])
 
 
 def _check_timeout(given: Mapping[str, Any], services: Sequence[pb.Service]) -> None:
@@ -130,6 +143,8 @@ def take_down(client: Client, keys: Sequence[str], given: Mapping[str, Any]) -> 
         services = [s for s in every if named & {s.spec.name, *needs.get(s.spec.name, ())}]
     elif not services:
         _name_other_projects(client)
+    else:
+        _name_inactive(name, services)
     _check_timeout(given, services)
     specs = [service.spec for service in services]
     doomed = _own_volumes(client, name, specs) if given["volumes"] else []
