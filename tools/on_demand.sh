@@ -3,7 +3,7 @@
 # what `.ci/run --on-demand` installs: a suite that skips a test has failed.
 #
 #   tools/on_demand.sh            all but longrun, some side by side
-#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture longrun
+#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture twin longrun
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${PYTHON:-.venv/bin/python}
@@ -23,6 +23,7 @@ run() {
     # With Debian's client, which is no newer than its engine.
     sidebyside) PATH=/usr/bin:$PATH "$python" -m tests.sidebyside ;;
     torture) "$python" -m tests.torture --minutes 2 --seed 1 ;;
+    twin) "$python" -m tests.twin --seeds 201-242 --jobs 6 ;;
     longrun) "$python" -m tests.longrun ;;
     *) echo "no such suite: $1" && false ;;
   esac
@@ -45,7 +46,7 @@ else
   # Load does no harm to QEMU, whose clock counts instructions. User-mode Linux would not boot beside labs.
   queue ipvs &
   queue vm
-  queue deploy sidebyside torture &
+  queue deploy sidebyside torture twin &
   queue slow
   wait
 fi
