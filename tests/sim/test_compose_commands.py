@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from tests.sim.clusterworld import run_in
 from tests.sim.hosts import EPOCH, manager_on
 from tests.sim.test_daily_work import story
+from tests.unit.compose.up.projects import commit
 
 RUN = ("run", "--rm", "--interactive=false", "--pull=never")
 
@@ -274,3 +275,20 @@ async def test_commands_say_when_they_include_a_service_of_another_profile(shop)
     assert "not enabled" not in await shop.compose("--profile", "tools", "restart")
     for verb in ("stop", "down"):
         assert "whose profile is not enabled: tool" in await shop.compose(verb)
+
+
+@story
+async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
+    commit(shop._directory, {".gitignore": "*.key\n", "conf/site": ""})
+    shop.write(**{"conf/tls.key": "only here"})
+    shop.services["web"]["volumes"].append("./conf:/conf:ro")
+    await shop.up()
+    (shop._directory / "conf/tls.key").unlink()
+
+    assert "Keeping the files of conf," in await shop.compose("down")
+    await shop.compose("down")
+
+    assert "keeping 1 deployed file that this checkout lacks" in await shop.up()
+    await shop.up("--remove-untracked")
+    await shop.compose("down")
+    assert not shop._view.configs

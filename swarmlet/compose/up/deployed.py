@@ -10,7 +10,7 @@ from pathlib import Path
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
 from swarmlet.compose.up.archive import read_archive
-from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, folder_names
+from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names, is_folder
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""
@@ -33,6 +33,8 @@ class Deployed:
     pins_paths: bool = False
     archives: Mapping[str, Callable[[], list[bytes]]] = field(default_factory=dict)
     """For each of `sources`, what reads the archives that services have of it."""
+    configs: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
+    """By name, what reads each config of a mount. No service may use it any more, as after `down`."""
     file_obstacle: str = ""
     """Like `obstacle`, for writable files."""
     remote_volumes: Set[str] | None = frozenset()
@@ -75,6 +77,7 @@ def find_deployed(
         archives={source: partial(_archives, each, read_config) for source, each in references.items()},
         file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
         remote_volumes=_remote_volumes(nodes),
+        configs={c.spec.name: partial(read_config, c.id) for c in configs if SOURCE_LABEL in c.spec.labels},
         older_holders={
             copy.name: node.description.hostname
             for node in nodes
@@ -83,6 +86,32 @@ def find_deployed(
         },
         pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
     )
+
+
+def untracked_sources(
+    services: Sequence[pb.Service], configs: Sequence[pb.Config], read_config: Callable[[str], bytes]
+) -> dict[str, list[pb.Config]]:
+    """Returns the configs of each folder that has files which git does not track, and is no volume.
+
+    The swarm may have the only copy of those files, as the server has under Docker Compose.
+    """
+    archives = find_deployed(services, configs, (), (), 0, read_config).archives
+    in_volumes: set[str] = set()
+    for service in services:
+        container = service.spec.task_template.container_spec
+        targets = {mount.target for mount in container.mounts if is_folder(mount)}
+        in_volumes.update(each.config_name for each in container.configs if each.file.name in targets)
+    by_source: dict[str, list[pb.Config]] = {}
+    for config in sorted(configs, key=lambda config: config.spec.name):
+        if SOURCE_LABEL in config.spec.labels and config.spec.name not in in_volumes:
+            by_source.setdefault(config.spec.labels[SOURCE_LABEL], []).append(config)
+    found = {}
+    for source, parts in by_source.items():
+        packed = archives[source]() if source in archives else [b"".join(read_config(p.id) for p in parts)]
+        for archive in filter(None, (read_archive(data, Path()) for data in packed)):
+            if any(member.git == UNTRACKED for member in archive.members.values()):
+                found[source] = parts
+    return found
 
 
 def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:

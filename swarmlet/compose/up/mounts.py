@@ -29,6 +29,7 @@ from swarmlet.rules.project_files import (
     DATA_LABEL,
     FILE_LABEL,
     FOLDER_LABEL,
+    PACKED_BYTES_MAX,
     PART_BYTES,
     PROJECT_BYTES_MAX,
 )
@@ -382,6 +383,8 @@ class Mounts:
             contents = None
             if source.is_dir() or not source.exists():
                 deployed = self._deployed.archives.get(self._relative(source), list)()
+                if not deployed and self._sources.kinds[source] is Kind.FILES:
+                    deployed = self._left_by_down(name)
                 contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
             found = contents.list_entries() if contents else folders.list_entries(source, hidden)
             entries = self._without_secrets(found)
@@ -407,7 +410,7 @@ class Mounts:
         starts = range(0, len(data), PART_BYTES)
         for number, start in enumerate(starts, start=1):
             # With the count in the names, a service that is left out never gets only some new parts.
-            config = object_name(name if is_plain else f"{name}.tgz.{number}of{len(starts)}")
+            config = object_name(name) if is_plain else _part_names(name, len(starts))[number - 1]
             self.configs[f"/{config}"] = {
                 "name": config,
                 "labels": {SOURCE_LABEL: self._relative(source)},
@@ -418,12 +421,23 @@ class Mounts:
             parts.append({"source": f"/{config}", **details})
         return parts, entries
 
+    def _left_by_down(self, name: str) -> list[bytes]:
+        """The archives of that name that no service uses. `down` keeps those with untracked files."""
+        stored = self._deployed.configs
+        candidates = (_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2))
+        complete = (names for names in candidates if stored.keys() >= set(names))
+        return [b"".join(stored[each]() for each in names) for names in complete]
+
     def _pack_folder(self, source: Path, contents: Contents, entries: list[folders.Entry]) -> bytes:
         volume = self._sources.volume_name(source)
         is_blind = self._is_blind(source)
         data = contents.pack(entries, is_blind=is_blind, removes_untracked=self._removes_untracked)
         self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
         return data
+
+
+def _part_names(name: str, count: int) -> list[str]:
+    return [object_name(f"{name}.tgz.{number}of{count}") for number in range(1, count + 1)]
 
 
 def _is_pinned(service: Mapping[str, Any]) -> bool:

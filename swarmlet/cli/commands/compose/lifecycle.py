@@ -26,8 +26,10 @@ from swarmlet.cli.commands.stack.remove import remove_services, remove_stacks
 from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
-from swarmlet.cli.requests import warn
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.compose.up.deployed import untracked_sources
 from swarmlet.compose.up.names import service_name
 from swarmlet.rules.backups.coverage import describe_paths
 from swarmlet.rules.project_files import folder_names
@@ -156,7 +158,7 @@ def take_down(client: Client, keys: Sequence[str], given: Mapping[str, Any]) -> 
     if keys:
         remove_services(client, name, services, given["wait_timeout"])
     else:
-        remove_stacks(client, [name], given["wait_timeout"], detach=False)
+        _remove_project(client, name, services, given)
 
     def remove(volume: pb.Volume) -> None:
         click.echo(f"Removing volume {volume.name} on {volume.hostname}")
@@ -170,6 +172,18 @@ def take_down(client: Client, keys: Sequence[str], given: Mapping[str, Any]) -> 
         click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
     if paths := sorted({each.source for task in tasks for each in storages(task) if each.is_path}):
         click.echo(f"Keeping {describe_paths(paths)}")
+
+
+def _remove_project(
+    client: Client, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]
+) -> None:
+    configs = client.find(pb.Config, stack_filter(name))
+    kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
+    kept_ids = {config.id for parts in kept.values() for config in parts}
+    remove_stacks(client, [name], given["wait_timeout"], detach=False, kept_ids=kept_ids)
+    if kept:
+        text = f"Keeping the files of {', '.join(sorted(kept))}, since git does not track all of them"
+        click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
 
 
 def _name_other_projects(client: Client) -> None:

@@ -30,9 +30,14 @@ from swarmlet.util.plurals import counted
 
 
 def remove_stacks(
-    client: Client, stacks: Sequence[str], timeout: WaitTimeout | None, *, detach: bool
+    client: Client,
+    stacks: Sequence[str],
+    timeout: WaitTimeout | None,
+    *,
+    detach: bool,
+    kept_ids: AbstractSet[str] = frozenset(),
 ) -> None:
-    """Removes all objects of the stacks. Raises CliError at the end if some of them are left.
+    """Removes all objects of the stacks but `kept_ids`. Raises CliError at the end if others are left.
 
     A service ends before those that it depends on. Waits until the last task has ended, so that none runs
     beside what is deployed next; only then can networks be removed. With `detach`, all services end at once;
@@ -47,7 +52,7 @@ def remove_stacks(
         networks[stack] = client.find(pb.Network, stack_filter(stack))
         if not detach:
             _remove_dependents(client, stack, client.find(pb.Service, stack_filter(stack)), timeout, again)
-        if not _remove_all_but_networks(client, stack, networks[stack]):
+        if not _remove_all_but_networks(client, stack, networks[stack], kept_ids):
             unclean[stack] = f"failed to remove some resources from stack: {stack}"
     tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
     lost: Sequence[pb.Task] = ()
@@ -119,11 +124,15 @@ def _interruptible(again: str) -> Iterator[None]:
         raise click.exceptions.Exit(INTERRUPTED) from None
 
 
-def _remove_all_but_networks(client: Client, stack: str, networks: Sequence[pb.Network]) -> bool:
+def _remove_all_but_networks(
+    client: Client, stack: str, networks: Sequence[pb.Network], kept_ids: AbstractSet[str]
+) -> bool:
     found = [client.find(kind, stack_filter(stack)) for kind in (pb.Service, pb.Secret, pb.Config)]
     if not (any(found) or networks or _ending_tasks_of(client, stack)):
         click.echo(f"Nothing found in stack: {stack}", err=True)
-    outcomes = [_remove_all(client, objects) for objects in found]
+    outcomes = [
+        _remove_all(client, (each for each in objects if each.id not in kept_ids)) for objects in found
+    ]
     return all(outcomes)
 
 
