@@ -42,7 +42,7 @@ def _reasons(
     if mount.target in saved_files(spec.task_template.container_spec):
         act = f"empty the file (\"swarmlet service exec {spec.name} sh -c ': >{mount.target}'\")"
     advice = f'For the project\'s version, {act}, and run "swarmlet service restart {spec.name}"'
-    advice += '. That discards what was saved: "swarmlet compose cp" copies it out, and a merged version in'
+    advice += '. That discards what was saved. To keep both changes, merge them and use "swarmlet compose cp"'
     others = [path for path in copy.conflicts if path not in databases]
     if changed := [path for path in others if path not in copy.unrecorded]:
         yield f"because a task has written there too: {', '.join(changed)}. {advice}"

@@ -106,7 +106,7 @@ def move(
 
     Stops the tasks that use the volume, copies and verifies it, and starts them on NODE. The old copy is
     marked as superseded, and stays until you remove it with "volume rm --node". If anything fails, the tasks
-    start again where they were.
+    start again where they were. A service with several volumes stays down until you have moved all of them.
     """
     from swarmlet.cli.output.screen import display_for
 
