@@ -55,6 +55,8 @@ class Stack:
     outside_values: OutsideValues = field(default_factory=OutsideValues, compare=False)
     is_project: bool = False
     """Whether `compose up` has made it."""
+    commit: str = ""
+    """Of a project's checkout; empty without git."""
 
 
 def convert(project: Project, stack: str) -> Stack:

@@ -255,7 +255,9 @@ class Deployment:
         options: dict[str, Any] = {"moving_routes": self._moving, "losses_shown": True}
         if not self._plan.is_deployment:
             return options | {"rollback": "revision" if change.revision else "", "revision": change.revision}
-        record = pb.Deployment(id=self._id, stack=stack.name, is_project=stack.is_project)
+        record = pb.Deployment(
+            id=self._id, stack=stack.name, is_project=stack.is_project, commit=stack.commit
+        )
         record.removed.extend(service.spec.name for service in self._plan.removed[:_REMOVED_MAX])
         if not self._is_edit and change.key in stack.services:
             record.key, record.must_complete = change.key, change.key in stack.completing

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from copy import deepcopy
 
 import yaml
@@ -12,7 +13,7 @@ from swarmlet.api import pb
 from tests.sim.clusterworld import run_in
 from tests.sim.hosts import EPOCH, manager_on
 from tests.sim.test_daily_work import story
-from tests.unit.compose.up.projects import commit
+from tests.unit.compose.up.projects import commit, git
 
 RUN = ("run", "--rm", "--interactive=false", "--pull=never")
 
@@ -292,3 +293,23 @@ async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
     await shop.up("--remove-untracked")
     await shop.compose("down")
     assert not shop._view.configs
+
+
+@story
+async def test_up_says_first_that_a_checkout_lacks_the_deployed_commit(shop):
+    folder = shop._directory
+    for version in ("two", "three"):
+        commit(folder, {"web.conf": version})
+        assert "lacks commit" not in await shop.up()
+
+    git(folder, "checkout", "HEAD~1")
+    assert "lacks commit" in await shop.up("--dry-run")
+    await shop.compose("rollback")
+    assert "lacks commit" not in await shop.up("--dry-run")
+
+    git(folder, "checkout", "-")
+    await shop.up()
+    shutil.rmtree(folder / ".git")
+    commit(folder, {"web.conf": "a colleague's"})
+    assert "lacks commit" in await shop.up()
+    assert shop.files_of_web()[1] == b"a colleague's"

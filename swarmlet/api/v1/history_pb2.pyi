@@ -146,6 +146,7 @@ class Deployment(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
     MUST_COMPLETE_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same for all its services, and when the same files are deployed again."""
     stack: _builtins.str
@@ -153,6 +154,8 @@ class Deployment(_message.Message):
     key: _builtins.str
     """The service's name in the files; empty for an edit, which does not know the following fields."""
     must_complete: _builtins.bool
+    commit: _builtins.str
+    """The commit that the project's checkout was at; empty without git."""
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services that it removed."""
@@ -171,10 +174,11 @@ class Deployment(_message.Message):
         key: _builtins.str = ...,
         needs: _abc.Iterable[_builtins.str] | None = ...,
         must_complete: _builtins.bool = ...,
+        commit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "id", b"id", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

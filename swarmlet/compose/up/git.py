@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import subprocess
 import unicodedata
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -69,6 +71,28 @@ def find_checkout(folder: Path, project: Path) -> Checkout | None:
     if not files and not (repository == _repository(project) and _git(project, "ls-files", "-z")):
         return None
     return Checkout(folder, files, frozenset(parent for file in files for parent in file.parents))
+
+
+def head_commit(folder: Path) -> str:
+    """Returns the commit that is checked out; empty if git cannot say."""
+    with suppress(GitFailed, OSError):
+        if _repository(folder) is not None:
+            return "".join(_git(folder, "rev-parse", "--verify", "--quiet", "HEAD")).strip()
+    return ""
+
+
+def is_behind(folder: Path, commit: str) -> bool:
+    """Whether the commit comes after the one that is checked out, or this repository has never seen it.
+
+    One on another branch, or one that was amended, does not count. A shallow clone cannot tell.
+    """
+    if not re.fullmatch("[0-9a-f]+", commit):
+        return False
+    with suppress(GitFailed):
+        if not _git(folder, "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"):
+            return "".join(_git(folder, "rev-parse", "--is-shallow-repository")).strip() == "false"
+        return bool(_git(folder, "rev-list", "--max-count=1", "--ancestry-path", f"HEAD..{commit}"))
+    return False
 
 
 def _repository(folder: Path) -> Path | None:

@@ -14,6 +14,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli.client import Client
+from swarmlet.cli.commands.compose.commits import warn_if_behind
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.compose.unset_variables import lost_variables
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
@@ -24,6 +25,7 @@ from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import Deployed, find_deployed
+from swarmlet.compose.up.git import head_commit
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.stale_files import stale_file_warnings
@@ -95,7 +97,10 @@ def deploy_project(
         pins_paths=deployed.pins_paths,
         deployed=[each.spec for each in services],
     )
-    plan, state = plan_stack(client, replace(stack, is_project=True), {**given, **flags})
+    stack = replace(stack, is_project=True, commit=head_commit(origin.directory))
+    if services and stack.commit:
+        warn_if_behind(client, origin, asks=not given["dry_run"])
+    plan, state = plan_stack(client, stack, {**given, **flags})
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
     obstacle = deployed.obstacle or deployed.file_obstacle
