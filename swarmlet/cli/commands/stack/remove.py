@@ -127,7 +127,8 @@ def _interruptible(again: str) -> Iterator[None]:
 def _remove_all_but_networks(
     client: Client, stack: str, networks: Sequence[pb.Network], kept_ids: AbstractSet[str]
 ) -> bool:
-    found = [client.find(kind, stack_filter(stack)) for kind in (pb.Service, pb.Secret, pb.Config)]
+    kinds = (pb.Service, pb.Secret, pb.Config)
+    found: list[Sequence[Any]] = [client.find(kind, stack_filter(stack)) for kind in kinds]
     if not (any(found) or networks or _ending_tasks_of(client, stack)):
         click.echo(f"Nothing found in stack: {stack}", err=True)
     outcomes = [
