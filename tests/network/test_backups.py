@@ -204,6 +204,44 @@ def test_backups_reach_an_sftp_server_whose_host_key_is_known(site, tmp_path):
             site.wait_until_idle()
 
 
+def test_dumps_follow_their_volume_when_the_service_is_renamed(site):
+    lab = site.lab
+
+    def deploy(name, volume="renamed"):
+        if former := lab.swarmlet("service", "ls", "-q").split():
+            lab.swarmlet("service", "rm", *former)
+        commands = ("--backup-command", f"echo rows of {name}", "--backup-restore-command", "cat >/data/rows")
+        mount = ("--mount", f"type=volume,source={volume},target=/data")
+        program = ("--stop-signal", "KILL", restic.IMAGE, "busybox", "httpd", "-f")
+        lab.create(name, "--no-resolve-image", *YEARLY, *commands, *mount, *program)
+
+    def restored(name):
+        lab.swarmlet("volume", "restore", "renamed", timeout=300)
+        return lab.swarmlet("service", "exec", name, "cat", "/data/rows").strip()
+
+    deploy("first")
+    site.back_up("first")
+    deploy("second")
+    lab.swarmlet("backup", "verify", "second", timeout=300)
+    assert restored("second") == "rows of first"
+
+    site.back_up("second")
+    deploy("first")
+    assert restored("first") == "rows of second"
+
+    deploy("third", "unrelated")
+    assert "has no backup" in lab.swarmlet("volume", "restore", "unrelated", fails=True)
+
+    # Retention counts a service's dumps together, also those with other tags.
+    deploy("first", "unrelated")
+    site.back_up("first")
+    site.back_up("first")
+    site.wait_until_idle()
+    assert [row["Volume"] for row in lab.rows("backup", "ls", "first")] == ["unrelated"] * 2
+    assert len(site.snapshots("second")) == 1
+
+
+# These come last: a restic that is killed leaves a lock, and old backups are then not removed.
 def test_new_leader_starts_the_stopped_service_and_repeats_its_backup(site):
     script = f"[ -e /data/file ] || busybox truncate -s 3G /data/file; {WRITER}"
     site.serve("held", "--backup-stop", "--constraint", "node.role==worker", script=script)
@@ -241,40 +279,3 @@ def test_node_that_dies_during_a_dump_leaves_no_snapshot(site):
     site.lab.until(lambda: site.lab.tasks("lost"), "the service runs again", timeout=120)
     site.back_up("lost")
     assert len(site.saved("/lost.dump")) == 5_000_000
-
-
-def test_dumps_follow_their_volume_when_the_service_is_renamed(site):
-    lab = site.lab
-
-    def deploy(name, volume="renamed"):
-        if former := lab.swarmlet("service", "ls", "-q").split():
-            lab.swarmlet("service", "rm", *former)
-        commands = ("--backup-command", f"echo rows of {name}", "--backup-restore-command", "cat >/data/rows")
-        mount = ("--mount", f"type=volume,source={volume},target=/data")
-        program = ("--stop-signal", "KILL", restic.IMAGE, "busybox", "httpd", "-f")
-        lab.create(name, "--no-resolve-image", *YEARLY, *commands, *mount, *program)
-
-    def restored(name):
-        lab.swarmlet("volume", "restore", "renamed", timeout=300)
-        return lab.swarmlet("service", "exec", name, "cat", "/data/rows").strip()
-
-    deploy("first")
-    site.back_up("first")
-    deploy("second")
-    lab.swarmlet("backup", "verify", "second", timeout=300)
-    assert restored("second") == "rows of first"
-
-    site.back_up("second")
-    deploy("first")
-    assert restored("first") == "rows of second"
-
-    deploy("third", "unrelated")
-    assert "has no backup" in lab.swarmlet("volume", "restore", "unrelated", fails=True)
-
-    # Retention counts a service's dumps together, also those with other tags.
-    deploy("first", "unrelated")
-    site.back_up("first")
-    site.back_up("first")
-    site.wait_until_idle()
-    assert [row["Volume"] for row in lab.rows("backup", "ls", "first")] == ["unrelated"] * 2
-    assert len(site.snapshots("second")) == 1
