@@ -46,6 +46,8 @@ class Stack:
     """Services that others need to be complete: jobs, and services that run once."""
     builds: Mapping[str, dict[str, Any]] = field(default_factory=dict)
     """By the name in the file, the `build` sections of services, as `docker compose config` shows them."""
+    variables: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The project's variables, from which builds take their secrets."""
     images: Mapping[str, str] = field(default_factory=dict)
     """By the name in the file, the images of services, also of those that only builds need."""
     resolutions: Mapping[str, str] = field(default_factory=dict)
@@ -84,6 +86,7 @@ def convert(project: Project, stack: str) -> Stack:
         needs=needs,
         completing=completing,
         builds={name: service["build"] for name, service in services.items() if "build" in service},
+        variables=project.variables,
         images={name: service.get("image", "") for name, service in services.items()},
         outside_values=project.variables.outside,
     )

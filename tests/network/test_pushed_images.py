@@ -87,7 +87,7 @@ services:
     build:
       args: {TEXT: "a b,c=d"}
       target: wanted
-      secrets: [token]
+      secrets: [token, licence]
       additional_contexts: {other: "service:part"}
       labels: {tier: web}
       network: none
@@ -99,6 +99,7 @@ services:
         ARG TEXT
         COPY --from=other /part /
         RUN --mount=type=secret,id=token echo "$$TEXT $$(cat /run/secrets/token) $$(cat /part)" >/result
+        RUN --mount=type=secret,id=licence cat /run/secrets/licence >/licence
         FROM base
         RUN false
   part:
@@ -110,6 +111,7 @@ services:
         RUN echo part >/part
 secrets:
   token: {file: token}
+  licence: {environment: LICENCE}
 """
 
 
@@ -346,6 +348,7 @@ def test_a_full_disk_is_named(site):
 
 def test_a_stack_is_built_with_all_of_its_build_section_and_keeps_the_image_without_a_build(site):
     (site.project / "token").write_text("hidden")
+    (site.project / ".env").write_text("LICENCE=granted")
     (site.project / "stack.yml").write_text(STACK)
     deploy = ("swarmlet", "stack", "deploy", "-c", "stack.yml", "built")
 
@@ -354,6 +357,7 @@ def test_a_stack_is_built_with_all_of_its_build_section_and_keeps_the_image_with
     site.run(*deploy, "--build")
 
     assert site.commands.swarmlet("service", "exec", "built_app", "cat", "/result") == "a b,c=d hidden part\n"
+    assert site.commands.swarmlet("service", "exec", "built_app", "cat", "/licence") == "granted"
     before = site.specs()
     assert re.search("built_app.* keeps? ", site.run(*deploy))
     assert site.specs() == before

@@ -25,7 +25,7 @@ from swarmlet.cli.images.push import node_platforms, push, run_docker, saved_ima
 from swarmlet.cli.images.resolve import pinned_push
 from swarmlet.cli.output.screen import display_for
 from swarmlet.compose import IMAGE_LABEL
-from swarmlet.compose.build import build_arguments, service_contexts
+from swarmlet.compose.build import build_arguments, build_environment, service_contexts
 from swarmlet.compose.convert import Stack
 from swarmlet.registry.reference import with_tag
 
@@ -56,7 +56,7 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
                 is_foreign = _without_variant(platform) != (own_platform or _without_variant(platform))
                 tag = _foreign_tag(image, platform) if is_foreign else image
                 section = _for_foreign_platform(key, build, stack, platform) if is_foreign else build
-                _build(key, section, tag, platform, quiet=given["quiet"])
+                _build(key, section, tag, platform, stack.variables, quiet=given["quiet"])
                 saved = files.enter_context(saved_image(tag))
                 built[image] += usable_variants(image, saved, [_without_variant(platform)])
         specs = {image: spec_of(image, variants) for image, variants in built.items()}
@@ -170,18 +170,27 @@ def _without_variant(platform: str) -> str:
     return "/".join(platform.split("/")[:2])
 
 
-def _build(key: str, build: Mapping[str, Any], image: str, platform: str, *, quiet: bool) -> None:
+def _build(
+    key: str,
+    build: Mapping[str, Any],
+    image: str,
+    platform: str,
+    variables: Mapping[str, str],
+    *,
+    quiet: bool,
+) -> None:
     """Builds one image. The output goes to standard error; with `quiet` only if it fails."""
     if not quiet:
         click.echo(f"Building {key} for {platform}", err=True)
     # Another builder than the engine's own keeps its result to itself.
     load = ["--load"] if os.environ.get("BUILDX_BUILDER") else []
+    environment = build_environment(build, variables, {**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"})
     done = run_docker(
-        ["build", *load, *build_arguments(build, image, platform)],
+        ["build", *load, *build_arguments(build, image, platform, environment)],
         input=build.get("dockerfile_inline", "").encode(),
         stdout=subprocess.PIPE if quiet else sys.stderr.fileno(),
         stderr=subprocess.STDOUT if quiet else None,
-        env={**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"},
+        env=environment,
     )
     if done.returncode != 0:
         click.echo((done.stdout or b"").decode(errors="replace"), err=True, nl=False)

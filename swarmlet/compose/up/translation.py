@@ -157,7 +157,7 @@ def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> 
         if key and key not in needed:
             needed[key] = builds[key]
             left += service_contexts(builds[key]).values()
-    return replace(stack, builds=needed, images=images)
+    return replace(stack, builds=needed, images=images, variables=application.project.variables)
 
 
 def _is_unwatched_one_shot(services: Mapping[str, Any], key: str, spec: pb.ServiceSpec) -> bool:

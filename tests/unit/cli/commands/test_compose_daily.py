@@ -265,3 +265,41 @@ def test_a_build_for_another_platform_leaves_the_local_images_alone(cluster, mon
         for name in ("common", "shop-base")
     }
     assert contexts <= set(builds["shop-tool:latest-linux-amd64"])
+
+
+def test_a_build_gets_arguments_and_secrets_of_dotenv_outside_its_command_line(cluster, monkeypatch):
+    compose = """
+    name: shop
+    services:
+      web:
+        build:
+          args: {NPM_TOKEN: "${NPM_TOKEN}", HOME: /app, DOCKER_HOST: "tcp://build.invalid", LICENCE: basic}
+          secrets: [licence]
+    secrets: {licence: {environment: LICENCE}}
+    """
+    write(Path(), {"compose.yaml": compose, ".env": "NPM_TOKEN=first-secret\nLICENCE=second-secret\n"})
+    monkeypatch.setenv("HOME", "/home/ann")
+    monkeypatch.delenv("DOCKER_HOST", raising=False)
+    builds = []
+
+    def run_docker(arguments, env=None, **_):
+        if arguments[0] == "build":
+            builds.append((arguments, env))
+        return subprocess.CompletedProcess(arguments, 0, b"linux/amd64\n")
+
+    monkeypatch.setattr(build, "run_docker", run_docker)
+    monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/amd64"])
+    monkeypatch.setattr(build, "saved_image", contextlib.nullcontext)
+    monkeypatch.setattr(build, "usable_variants", lambda *_: [])
+
+    assert cluster.run("compose", "build", "--quiet").exit_code == 0
+
+    ((arguments, environment),) = builds
+    assert {each.removeprefix("--build-arg=") for each in arguments if "--build-arg" in each} == {
+        "NPM_TOKEN",
+        "HOME=/app",
+        "DOCKER_HOST=tcp://build.invalid",
+        "LICENCE=basic",
+    }
+    assert (environment["NPM_TOKEN"], environment["LICENCE"]) == ("first-secret", "second-secret")
+    assert (environment["HOME"], environment.get("DOCKER_HOST")) == ("/home/ann", None)
