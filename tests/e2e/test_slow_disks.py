@@ -20,11 +20,11 @@ pytestmark = pytest.mark.skipif(
 RELEASE = "216062fb"
 
 
-def form_swarm(daemons: Daemons, last_build: Path | None = None) -> list[Commands]:
+def form_swarm(daemons: Daemons, *init_flags: str, first_build: Path | None = None) -> list[Commands]:
     """Three managers, of which the first leads."""
-    first = daemons.ready("manager1")
-    others = [daemons.ready("manager2"), daemons.ready("manager3", build=last_build)]
-    first.swarmlet("swarm", "init", "--election-timeout", "1.5s")
+    first = daemons.ready("manager1", build=first_build)
+    others = [daemons.ready("manager2"), daemons.ready("manager3")]
+    first.swarmlet("swarm", "init", *init_flags)
     join = first.swarmlet("swarm", "join-token", "manager").split("swarmlet ")[1].split()
     for other in others:
         other.swarmlet(*join)
@@ -46,7 +46,7 @@ def leader_id(commands: Commands) -> str:
 
 @pytest.mark.parametrize("seconds", [0.7, pytest.param(2.0, marks=pytest.mark.slow)])
 def test_the_leader_stays_and_has_a_successor(daemons: Daemons, seconds: float) -> None:
-    first, second, third = form_swarm(daemons)
+    first, second, third = form_swarm(daemons, "--election-timeout", "1.5s")
     leader = leader_id(first)
     assert "Election Timeout: 1.5s" in third.swarmlet("system", "info")
 
@@ -67,19 +67,25 @@ def test_the_leader_stays_and_has_a_successor(daemons: Daemons, seconds: float) 
 @pytest.mark.slow
 def test_a_manager_of_the_last_release_takes_part(daemons: Daemons, tmp_path: Path) -> None:
     sources.extract(RELEASE, tmp_path / "old", "swarmlet")
-    first, _, old = form_swarm(daemons, tmp_path / "old")
+    # The old one creates the swarm, because it cannot join one that has a higher feature level.
+    _, second, third = form_swarm(daemons, first_build=tmp_path / "old")
+    daemons.stop("manager1")
+    second.swarmlet("--timeout", "60s", "swarm", "update", "--election-timeout", "1.5s")
+    old = daemons.ready("manager1", build=tmp_path / "old")
     assert "Election Timeout" not in old.swarmlet("system", "info")
+    (name,) = (row["Hostname"] for row in second.rows("node", "ls") if row["ManagerStatus"] == "Leader")
+    leader, follower = {"manager2": (second, "manager3"), "manager3": (third, "manager2")}[name]
 
     with slow_syncs(daemons, 0.7):
         write(old, "three")
         # From here on, every majority needs the old one.
-        daemons.kill("manager2")
-        write(first, "two")
+        daemons.kill(follower)
+        write(leader, "two")
         write(old, "again")
 
     assert len(old.rows("config", "ls")) == 3
-    daemons.kill("manager3")
-    assert "refused a message" not in daemons.log("manager3")
+    daemons.kill("manager1")
+    assert "refused a message" not in daemons.log("manager1")
 
 
 def test_a_swarm_is_created_and_joined_on_slow_disks(daemons: Daemons) -> None:
