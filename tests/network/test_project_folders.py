@@ -193,6 +193,7 @@ services:
         assert saver.claims() == {"saver_dir-config.json": home}
         if home == "manager1":
             lab.swarmlet("volume", "move", "saver_dir-config.json", "worker1", timeout=240)
+            lab.swarmlet("volume", "rm", "--node", "manager1", "saver_dir-config.json")
 
         lab.lab("kill", "worker1")
         lab.until(lambda: saver.nodes("proxy") == ["manager1"] * 2, "both proxies", timeout=120)
