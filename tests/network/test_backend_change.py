@@ -32,6 +32,7 @@ async def test_no_connection_is_refused_while_the_table_is_removed(built):
     """A socket at the published port gets what the table does not balance, as IPVS would."""
     await built.publish(port := built.port(PORT, "red"))
     ingress, is_done, outcomes = built.nodes["one"].ingress, threading.Event(), Counter()
+    removal = None
 
     def connect():
         # No port twice: conntrack would remember the earlier connection.
@@ -39,14 +40,20 @@ async def test_no_connection_is_refused_while_the_table_is_removed(built):
             with socket.socket() as client:
                 client.bind(("", own))
                 client.settimeout(0.005)
-                outcomes[client.connect_ex((built.address_of("one"), PORT))] += 1
+                began_in = removal
+                outcome = client.connect_ex((built.address_of("one"), PORT))
+                # While the table is put back, a packet can pass `arriving` before it and `refuse` after it.
+                if began_in is not None and began_in == removal:
+                    outcomes[outcome] += 1
 
     listener = ingress.namespace.call(lambda: socket.create_server((str(INNER_END.ip), PORT)))
     with listener, ThreadPoolExecutor() as threads:
         threads.submit(built.client.host.run, connect)
         try:
-            for _ in range(40):
+            for number in range(40):
+                removal = number
                 ingress.namespace.call(lambda: NFTABLES.inside().remove())
+                removal = None
                 await ingress.sync(ingress._network, {str(port): port}, verify=True)
         finally:
             is_done.set()
