@@ -6,6 +6,8 @@ numbering), so "at least running" is a comparison.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
@@ -89,6 +91,13 @@ def in_state_since(task: pb.Task) -> Timestamp:
     if task.status.state == pb.TASK_STATE_RUNNING and task.HasField("running_since"):
         return min(task.status.timestamp, task.running_since, key=Timestamp.ToNanoseconds)
     return task.status.timestamp
+
+
+def ended_at(task: pb.Task) -> datetime:
+    """Returns when the task ended: by the agent's clock, but within the managers' times for the task."""
+    stamps = (task.status.timestamp, task.created_at, task.updated_at)
+    at, earliest, latest = (stamp.ToDatetime(UTC) for stamp in stamps)
+    return max(earliest, min(at, latest)) if task.HasField("updated_at") else max(earliest, at)
 
 
 def place_of(task: pb.Task) -> str:

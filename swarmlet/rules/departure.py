@@ -43,6 +43,12 @@ def is_shutting_down(node: pb.Node) -> bool:
     return node.description.departure.is_shutdown
 
 
+def takes_tasks(node: pb.Node) -> bool:
+    """Whether the node is up and active, and its host is not being shut down."""
+    is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE and not is_shutting_down(node)
+    return node.status.state == pb.NODE_STATE_READY and is_active
+
+
 def restart_grace_seconds(node: pb.Node) -> float:
     """How long the node may be silent because its daemon restarts; 0 if it has announced no restart."""
     return min(max(node.description.departure.restart_grace_ns / 1e9, 0), RESTART_GRACE_TIMEOUT_SECONDS)

@@ -14,7 +14,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
-from swarmlet.manager.orchestrator.tasks import takes_tasks
+from swarmlet.rules.departure import takes_tasks
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables

@@ -22,9 +22,10 @@ from swarmlet.manager.orchestrator.cron import plan_schedule
 from swarmlet.manager.orchestrator.restart import may_follow
 from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, ServiceController, remove_all
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
-from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, takes_tasks, unchanged_service
+from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
 from swarmlet.manager.reconcile import Plan, edit
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.departure import takes_tasks
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 

@@ -13,7 +13,8 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
-from swarmlet.manager.orchestrator.tasks import age_order, ended_at, ended_by_itself, is_over, time_of
+from swarmlet.api.taskstate import ended_at
+from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, is_over, time_of
 
 GROWING_DELAY_NS_MIN = 10**9
 """A shorter delay grows from this."""

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired, is_periodic_run, is_terminal
+from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
 from swarmlet.control.resources.revisions import (
     network_names,
     rejoin_networks,
@@ -34,7 +34,6 @@ from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     NodeFit,
     age_order,
-    ended_at,
     ended_by_itself,
     is_over,
     reached_running_at,

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import MISPLACED, is_desired_up, is_terminal
+from swarmlet.api.taskstate import MISPLACED, ended_at, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
@@ -40,11 +40,6 @@ class NodeFit(Enum):
     """The node is drained, or no longer satisfies the task's constraints: it still stops tasks itself."""
     LOST = auto()
     """The node is down or removed: nothing will be heard from it soon."""
-
-
-def takes_tasks(node: pb.Node) -> bool:
-    is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE and not is_shutting_down(node)
-    return node.status.state == pb.NODE_STATE_READY and is_active
 
 
 def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
@@ -120,12 +115,6 @@ def age_order(task: pb.Task) -> tuple[int, int, int, int, str]:
     """
     created = task.created_at
     return (task.spec_version.index, task.job_iteration.index, created.seconds, created.nanos, task.id)
-
-
-def ended_at(task: pb.Task) -> datetime:
-    """Returns when the task ended: by the agent's clock, but within the managers' times for the task."""
-    at, earliest, latest = (time_of(s) for s in (task.status.timestamp, task.created_at, task.updated_at))
-    return max(earliest, min(at, latest)) if task.HasField("updated_at") else max(earliest, at)
 
 
 def reached_running_at(task: pb.Task) -> datetime | None:

@@ -1,6 +1,6 @@
 """The scheduler: assigns each task to a node.
 
-`scheduler` is the controller, `filters` say which nodes can, `spread` which of those does, `node_set` what is
-already on each node, `predecessors` which task it replaces and where its volumes are. Reads tasks and nodes,
-writes nothing but a task's node and status, and which task has to end before it starts.
+`scheduler` is the controller. The package `placement` says which nodes can run a task, `spread` which of
+those does, `predecessors` which task it replaces and where its volumes are. Reads tasks and nodes, writes
+nothing but a task's node and status, and which task has to end before it starts.
 """

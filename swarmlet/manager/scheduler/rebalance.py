@@ -18,12 +18,13 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
-from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, takes_tasks, time_of
+from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeSet
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.node_set import NodeSet
 from swarmlet.rules.constraints import node_fact
+from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

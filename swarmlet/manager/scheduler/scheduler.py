@@ -19,8 +19,6 @@ from swarmlet.api.wire import TASKS_HELD
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.manager.scheduler.filters import NODE_DOWN, VOLUME, Pipeline
-from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     predecessor_of,
@@ -30,6 +28,8 @@ from swarmlet.manager.scheduler.predecessors import (
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.stand_ins import STAND_IN_DELAY, absent_tasks, may_run_twice
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
+from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline
+from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
 from swarmlet.store.store import Transaction

@@ -15,8 +15,8 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeInfo, Reservation
+from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.node_set import NodeInfo, Reservation
 from swarmlet.rules.constraints import node_fact
 from swarmlet.rules.volumes import volume_names
 

@@ -17,10 +17,10 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired, is_occupying, is_terminal
 from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX, Controller, Key
-from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY
+from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.stack.tasks import Slot, slot_of, slots_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.transaction import Transaction

@@ -14,10 +14,10 @@ from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.services import service_status
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.reconcile import ReconcileLoop
-from swarmlet.manager.scheduler.filters import REASONS, reason_of
 from swarmlet.node.manager.manager import Manager
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics.catalogue import Samples
+from swarmlet.placement.filters import REASONS, reason_of
 from swarmlet.raft.node import RaftNode
 from swarmlet.rules.backups.jobs import backup_jobs
 from swarmlet.store.store import Store

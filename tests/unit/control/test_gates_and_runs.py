@@ -5,8 +5,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
-from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeInfo
+from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.node_set import NodeInfo
 from swarmlet.store.one_off import one_off_task, place
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import a_spec, created

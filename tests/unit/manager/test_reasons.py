@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.scheduler.filters import FILTERS, NO_NETWORK, NO_NODES, reason_of
+from swarmlet.placement.filters import FILTERS, NO_NETWORK, NO_NODES, reason_of
 from tests.builders import a_node, a_service, a_task
 from tests.unit.manager.scheduling import a_waiting_task, schedule
 

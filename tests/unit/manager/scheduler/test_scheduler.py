@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.scheduler.filters import Pipeline
-from swarmlet.manager.scheduler.node_set import NodeInfo, NodeSet
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
+from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.store.store import Store
 from tests.builders import GIB, NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.harness import Cluster, now_or_never

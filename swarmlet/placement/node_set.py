@@ -16,10 +16,9 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_occupying, is_to_run
-from swarmlet.manager.orchestrator.tasks import ended_at, takes_tasks
-from swarmlet.manager.scheduler.generic import ResourcePool, wanted_by
-from swarmlet.rules.departure import restart_grace_seconds
+from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
+from swarmlet.placement.generic import ResourcePool, wanted_by
+from swarmlet.rules.departure import restart_grace_seconds, takes_tasks
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)

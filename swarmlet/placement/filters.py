@@ -24,8 +24,8 @@ from swarmlet.api.features import (
 )
 from swarmlet.api.pushed_images import is_pushed, stores_images
 from swarmlet.api.taskstate import BACKUP_SERVICE
-from swarmlet.manager.scheduler.generic import wanted_by
-from swarmlet.manager.scheduler.node_set import NodeInfo, host_ports
+from swarmlet.placement.generic import wanted_by
+from swarmlet.placement.node_set import NodeInfo, host_ports
 from swarmlet.rules.constraints import Constraint, parse_constraints
 from swarmlet.rules.departure import describe_departure
 from swarmlet.rules.project_files import has_project_files, is_folder, saved_files

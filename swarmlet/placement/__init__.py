@@ -1,0 +1,5 @@
+"""Whether a task fits a node, for the scheduler and for all who choose or restore a place.
+
+`filters` say what a node lacks for a task, and `node_set` what its other tasks use. Reads the store's tables,
+and never writes. Which of the fitting nodes a task gets, and where its data binds it, is the scheduler's.
+"""
