@@ -275,6 +275,11 @@ class SimulatedController:
     async def remove(self) -> None:
         self._runtime.forget(self._spec.id)
 
+    async def is_alive(self) -> bool:
+        await self._runtime.ping()
+        task = self._runtime.task(self._spec.id)
+        return task is None or task.exit_code is None
+
     def container_status(self) -> pb.ContainerStatus | None:
         task = self._runtime.task(self._spec.id)
         if task is None:

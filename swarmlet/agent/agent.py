@@ -289,6 +289,7 @@ class Agent:
                 address=self._address,
                 boot_id=self._boot_id,
                 takes_changes=True,
+                checks_tasks=True,
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,
                 transport=session.transport,
@@ -447,7 +448,7 @@ class Agent:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(
-                    RUNTIME_RETRY_SECONDS if self._readiness.reason else DESCRIBE_SECONDS
+                    RUNTIME_RETRY_SECONDS if self._readiness.is_in_doubt else DESCRIBE_SECONDS
                 ):
                     await self._describe_again.wait()
             before = self._description
@@ -478,6 +479,7 @@ class Agent:
 
     def _take_session_info(self, info: pb.SessionInfo) -> None:
         self._known_address = info.node.status.addr
+        self._worker.returned_at = info.node.status.returned_at
         self.is_announced = info.node.description.departure == self._departure
         self._period_seconds = info.heartbeat_period_ns / 1e9
         self._period_changed.set()

@@ -1,6 +1,7 @@
 """Checks that this node's runtime responds, and reports to the managers if it cannot run tasks.
 
-Used by the agent. Slow answers, and short absences such as a restart of the engine, do not count.
+Used by the agent. Slow answers, and short absences such as a restart of the engine, do not count. An absence
+ends only with an answer: an engine that is starting accepts connections long before that.
 """
 
 from __future__ import annotations
@@ -52,6 +53,11 @@ class Readiness:
         self._reported = ""
         self._reported_at = 0.0
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the last question has no good answer yet, so `describe` is due again soon."""
+        return bool(self.reason) or self._requesting is not None
+
     async def describe(self) -> pb.NodeDescription | None:
         """The runtime's description of the node; None while it is slow or briefly away. Raises NotReady."""
         if self.obstacle:
@@ -66,6 +72,7 @@ class Readiness:
         await asyncio.wait([self._requesting], timeout=self._requested_at + TIMEOUT_SECONDS - loop.time())
         if not self._requesting.done():
             if loop.time() - self._requested_at < HUNG_SECONDS:
+                self._raise_if_away_for_long()
                 return None
             self._wrong(f"the runtime ({self._runtime.name}) has not answered for {HUNG_SECONDS:.0f} s")
             raise NotReady(self.reason)
@@ -75,9 +82,8 @@ class Readiness:
         except Exception as error:
             self._wrong(str(error))
             self._away_since = self._requested_at if self._away_since is None else self._away_since
-            if loop.time() - self._away_since < AWAY_SECONDS:
-                return None
-            raise NotReady(self.reason) from error
+            self._raise_if_away_for_long()
+            return None
         if self.reason:
             log.info("the runtime answers again", runtime=self._runtime.name)
         self.reason, self._reported, self._away_since = "", "", None
@@ -116,6 +122,11 @@ class Readiness:
 
     async def close(self) -> None:
         await cancel(self._requesting)
+
+    def _raise_if_away_for_long(self) -> None:
+        now = asyncio.get_running_loop().time()
+        if self._away_since is not None and now - self._away_since >= AWAY_SECONDS:
+            raise NotReady(self.reason)
 
     def _wrong(self, reason: str) -> None:
         if reason != self.reason:

@@ -18,6 +18,7 @@ from copy import deepcopy
 from datetime import datetime
 
 import structlog
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.agent import routed_ports
 from swarmlet.api import pb, taskstate
@@ -74,6 +75,7 @@ class TaskMachine:
         self._has_client = asyncio.Event()
         self._has_run = False
         self._output = ""
+        self._last_return = Timestamp()
         self.controller = make_controller(self._progress)
         self._network = network
         self._now = now
@@ -120,6 +122,22 @@ class TaskMachine:
         await self.reached(pb.TASK_STATE_RUNNING)
         if not self._has_run:
             raise TaskFailed(self.status.err or "the task was stopped before it started")
+
+    async def check(self, returned_at: Timestamp) -> None:
+        """Asks the runtime about the task until it answers, and reports that if the task has not ended.
+
+        The managers reinstate a task only on such a report: see `TaskStatus.checked_after`.
+        """
+        self._last_return = returned_at
+
+        async def ask() -> None:
+            is_alive = await self.controller.is_alive()
+            if is_alive and not self.has_ended and returned_at == self._last_return:
+                status = deepcopy(self.status)
+                status.checked_after.CopyFrom(returned_at)
+                self._publish(status)
+
+        await first_of(retry_until_done("check", self.task.id, ask), self.reached(pb.TASK_STATE_COMPLETE))
 
     async def _run(self) -> None:
         if not self.has_ended and taskstate.is_to_run(self.desired):
@@ -325,6 +343,8 @@ class TaskMachine:
     def _next_status(self, state: TaskState.ValueType, message: str) -> pb.TaskStatus:
         status = pb.TaskStatus(state=state, message=message, output=self._output)
         status.timestamp.FromDatetime(self._now())
+        if self.status.HasField("checked_after"):
+            status.checked_after.CopyFrom(self.status.checked_after)
         container = self.controller.container_status()
         if container is not None:
             status.container_status.CopyFrom(container)

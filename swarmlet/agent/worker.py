@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import Any
 
 import structlog
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.router.routers import Routers
@@ -55,6 +56,9 @@ class Worker:
         self._task_added = asyncio.Event()
         self.has_had_session = asyncio.Event()
         """Set by the agent. No task is started before."""
+        self.returned_at = Timestamp()
+        """Set by the agent when a session begins: see `NodeStatus.returned_at`."""
+        self._checked_after = Timestamp()
         self._removing: set[str] = set()
         self._services: dict[str, pb.ServiceEndpoints] = {}
         self._networks: dict[str, pb.Network] = {}
@@ -120,6 +124,7 @@ class Worker:
         if assignments.complete:
             removed = self._tasks.keys() - {task.id for task in assignments.tasks}
             self._remove_orphans({task.id for task in assignments.tasks} | self._tasks.keys())
+            self._check_tasks()
         for task_id in sorted(removed):
             self._remove(task_id)
         return EndpointTable(
@@ -140,6 +145,14 @@ class Worker:
         self._services = {service_id: self._services[service_id] for service_id in kept}
         if not assignments.keeps_nodes:
             self._nodes.clear()
+
+    def _check_tasks(self) -> None:
+        """Reports anew on every task, once after each time that the node was Down."""
+        if self.returned_at not in (self._checked_after, Timestamp()):
+            self._checked_after = self.returned_at
+            for machine in self.machines():
+                if not machine.has_ended:
+                    self._background.begin(machine.check(self.returned_at))
 
     def machine(self, task_id: str) -> TaskMachine | None:
         return self._tasks.get(task_id)

@@ -59,7 +59,7 @@ class ReturningTasks:
                 return [task.service_id]
             case pb.Service() as service:
                 return [service.id]
-            case pb.Node() as node if change.differs(lambda each: each.status.state):
+            case pb.Node() as node if change.differs(_return_of):
                 return [("node", node.id)]
         return []
 
@@ -76,6 +76,10 @@ class ReturningTasks:
                 if (service := view.services.get(service_id)) is not None:
                     plan.gradual = _plan_service(PlanContext(view, service, now), plan)
         return plan
+
+
+def _return_of(node: pb.Node) -> object:
+    return node.status.state, node.status.returned_at
 
 
 def _stand_in_progress(task: pb.Task) -> object:
@@ -97,7 +101,7 @@ def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
     """Decides about one task that may return.
 
     It is given up as soon as it is certain that it cannot return, even while its node is still down. It is
-    reinstated only once its node is back and has had the time to report. In between, it waits.
+    reinstated only once its node is back and has reported on it. In between, it waits.
     """
     node = s.node(task.node_id)
     slot = s.view.tasks.find("slot", slot_key(task))
@@ -115,13 +119,23 @@ def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
     if not _is_wanted(s, task, slot, started):
         return _Verdict.GIVE_UP
     # After a reboot the stored state still says Running. A stand-in must not make room for a dead task.
-    reports_due = time_of(node.status.reports_due_at)
-    if not is_over(reports_due, REPORT_DELAY, s.now):
-        plan.requeue_at(reports_due)
+    if not _is_reported_anew(task, node, s.now, plan):
         return _Verdict.WAIT
     # A task that is still starting does not displace a stand-in that serves already.
     is_behind = task.status.state < pb.TASK_STATE_RUNNING and any(map(is_running, later))
     return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
+
+
+def _is_reported_anew(task: pb.Task, node: pb.Node, now: datetime, plan: Plan) -> bool:
+    """Whether the task's stored state is from after its node's return."""
+    if node.status.HasField("returned_at"):
+        return task.status.checked_after == node.status.returned_at
+    # An older agent reports only what has changed, so it is given some time for that.
+    reports_due = time_of(node.status.reports_due_at)
+    if is_over(reports_due, REPORT_DELAY, now):
+        return True
+    plan.requeue_at(reports_due)
+    return False
 
 
 def _may_have_run(task: pb.Task) -> bool:

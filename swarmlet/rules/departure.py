@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.util.quantities import format_duration
 
 REPORT_DELAY = timedelta(seconds=3)
-"""How long a node that was Down is given to report which of its tasks have ended meanwhile."""
+"""How long an older agent whose node was Down is given to report which of its tasks have ended meanwhile."""
 RESTART_GRACE_TIMEOUT_SECONDS = 3600
 HEARTBEAT_FAILURE = "heartbeat failure"
 NOT_RESTARTED = "its daemon was stopped and has not come back"

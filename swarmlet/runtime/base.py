@@ -156,6 +156,12 @@ class TaskController(Protocol):
     async def remove(self) -> None:
         """Removes every trace from the node, ending the task first if need be."""
 
+    async def is_alive(self) -> bool:
+        """Asks the runtime now; False if the task has ended or is unhealthy. Raises TaskFailed.
+
+        May be called beside any other method. A task that has not started yet is alive.
+        """
+
     def container_status(self) -> pb.ContainerStatus | None:
         """Id, pid and (once ended) exit code; None before the task exists."""
 

@@ -34,6 +34,10 @@ class ContainerState:
     """Set once it is healthy or unhealthy."""
     unhealthy: asyncio.Event = field(default_factory=asyncio.Event)
 
+    @property
+    def is_alive(self) -> bool:
+        return not self.ended.is_set() and not self.unhealthy.is_set()
+
     def end(self, exit_code: int) -> None:
         if self.exit_code is None:
             self.exit_code = exit_code

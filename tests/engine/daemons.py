@@ -9,7 +9,8 @@ import docker
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.runtime.docker.runtime import DockerController, DockerRuntime
+from swarmlet.runtime.docker.controller import DockerController
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.engine import IMAGE
 from tests.unit.runtime.builders import RESOURCES, no_progress
 from tests.unit.runtime.builders import make_task as make_plain_task

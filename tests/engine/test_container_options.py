@@ -14,7 +14,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.runtime.base import TaskFailed, TaskRejected
-from swarmlet.runtime.docker.runtime import DockerController, DockerRuntime
+from swarmlet.runtime.docker.controller import DockerController
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.engine import IMAGE
 from tests.unit.cli.fakes import FakeDaemon, serving
 from tests.unit.runtime.builders import RESOURCES, no_progress

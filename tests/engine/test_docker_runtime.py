@@ -8,7 +8,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import LogRecord, Runtime, TaskFailed, TaskRejected, TaskResources
-from swarmlet.runtime.docker.runtime import DockerController, DockerRuntime
+from swarmlet.runtime.docker.controller import DockerController
+from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.daemons import Daemon, client, daemon, make_task, prepared, started, status_of
 from tests.engine.engine import REGISTRY, REMAPPED_ROOT, PrivateEngine, make_image
 from tests.unit.runtime.builders import RESOURCES, eventually, no_progress

@@ -103,6 +103,7 @@ class Hello(_message.Message):
     NODES_DIGEST_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
     HAS_REPORTED_ALL_FIELD_NUMBER: _builtins.int
+    CHECKS_TASKS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Where the agent is reached by others; empty: as the manager sees it."""
     boot_id: _builtins.str
@@ -116,6 +117,8 @@ class Hello(_message.Message):
     """Of this session; unspecified if the agent cannot change to the other one."""
     has_reported_all: _builtins.bool
     """This daemon has had a session before, and the managers have confirmed every status of its tasks."""
+    checks_tasks: _builtins.bool
+    """The agent answers NodeStatus.returned_at."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     def __init__(
@@ -129,10 +132,11 @@ class Hello(_message.Message):
         nodes_digest: _builtins.bytes = ...,
         transport: Global___SessionTransport.ValueType = ...,
         has_reported_all: _builtins.bool = ...,
+        checks_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "checks_tasks", b"checks_tasks", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

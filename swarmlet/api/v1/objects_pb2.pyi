@@ -1395,20 +1395,28 @@ class Disk(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     NEARLY_FULL_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
+    WRITE_ERROR_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     free_bytes: _builtins.int
     nearly_full: _builtins.bool
     """The node gets new tasks last."""
+    fault: _builtins.str
+    """"full", "read-only" or "failing" while the node cannot write to it. The node then gets no new tasks."""
+    write_error: _builtins.str
+    """With a fault: the directory, and the kernel's error."""
     def __init__(
         self,
         *,
         size_bytes: _builtins.int = ...,
         free_bytes: _builtins.int = ...,
         nearly_full: _builtins.bool = ...,
+        fault: _builtins.str = ...,
+        write_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["free_bytes", b"free_bytes", "nearly_full", b"nearly_full", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fault", b"fault", "free_bytes", b"free_bytes", "nearly_full", b"nearly_full", "size_bytes", b"size_bytes", "write_error", b"write_error"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1669,6 +1677,7 @@ class NodeStatus(_message.Message):
     SILENT_SINCE_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
     REPORTS_DUE_AT_FIELD_NUMBER: _builtins.int
+    RETURNED_AT_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     addr: _builtins.str
@@ -1688,7 +1697,13 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def reports_due_at(self) -> _timestamp_pb2.Timestamp:
-        """Of a node that was Down: until then, the stored states of its tasks may be those from before."""
+        """Of a node that was Down: until then, the stored states of its tasks may be those from before.
+        Only for agents and leaders that do not know returned_at.
+        """
+
+    @_builtins.property
+    def returned_at(self) -> _timestamp_pb2.Timestamp:
+        """When it last came back from being Down, if its agent answers that with TaskStatus.checked_after."""
 
     def __init__(
         self,
@@ -1701,10 +1716,11 @@ class NodeStatus(_message.Message):
         silent_since: _timestamp_pb2.Timestamp | None = ...,
         gaps: _abc.Iterable[Global___NodeGap] | None = ...,
         reports_due_at: _timestamp_pb2.Timestamp | None = ...,
+        returned_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "reports_due_at", b"reports_due_at", "silent_since", b"silent_since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2527,6 +2543,8 @@ class TaskStatus(_message.Message):
     INTERRUPTED_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     CLOSED_PORTS_FIELD_NUMBER: _builtins.int
+    CHECKED_AFTER_FIELD_NUMBER: _builtins.int
+    WAIT_REASON_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     err: _builtins.str
@@ -2536,6 +2554,8 @@ class TaskStatus(_message.Message):
     """Of a failed task: its engine or its host ended it, which is not held against the service."""
     output: _builtins.str
     """Of a pre_start step that has not succeeded: its last lines."""
+    wait_reason: _builtins.str
+    """Why the task's node has not got on with it for some seconds."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2549,6 +2569,12 @@ class TaskStatus(_message.Message):
     @_builtins.property
     def closed_ports(self) -> Global___ClosedPorts:
         """Of a task that waits for the ports of its routes to open, has failed for that, or was started unchecked."""
+
+    @_builtins.property
+    def checked_after(self) -> _timestamp_pb2.Timestamp:
+        """A copy of NodeStatus.returned_at: having learned of that return, the agent asked its runtime about the
+        task, which had not ended. Only compared for equality, so no clocks need to agree.
+        """
 
     def __init__(
         self,
@@ -2564,10 +2590,12 @@ class TaskStatus(_message.Message):
         interrupted: _builtins.bool = ...,
         output: _builtins.str = ...,
         closed_ports: Global___ClosedPorts | None = ...,
+        checked_after: _timestamp_pb2.Timestamp | None = ...,
+        wait_reason: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_ports", b"closed_ports", "container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -349,6 +349,10 @@ def _as_ready(
             changed.status.reports_due_at.FromDatetime(now + REPORT_DELAY)
     elif node.status.HasField("reports_due_at"):
         changed.status.reports_due_at.CopyFrom(node.status.reports_due_at)
+    if hello.checks_tasks and node.status.state == pb.NODE_STATE_DOWN:
+        changed.status.returned_at.FromDatetime(now)
+    elif hello.checks_tasks and node.status.HasField("returned_at"):
+        changed.status.returned_at.CopyFrom(node.status.returned_at)
     # Only where the address alone does not tell who has the node's place: most restarts need no write.
     if caller.boot_id and caller.boot_id == node.status.caller.boot_id:
         changed.status.caller.CopyFrom(node.status.caller)

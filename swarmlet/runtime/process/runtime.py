@@ -377,6 +377,10 @@ class ProcessController(Controller):
         await self._stop_requested()
         await self._runtime.forget(self._task.id)
 
+    async def is_alive(self) -> bool:
+        program = self._runtime.program(self._task.id)
+        return program is None or program.is_alive
+
     def container_status(self) -> pb.ContainerStatus | None:
         program = self._runtime.program(self._task.id)
         if program is None:

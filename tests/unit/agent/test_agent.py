@@ -381,6 +381,26 @@ def test_a_slow_runtime_delays_only_the_first_attempt_to_reach_the_leader() -> N
     assert run_virtually(seconds_waited) == pytest.approx(readiness.TIMEOUT_SECONDS, abs=0.1)
 
 
+def test_a_runtime_that_was_away_is_not_ready_until_it_has_answered() -> None:
+    async def start_slowly() -> None:
+        runtime = AwayRuntime("h")
+        checked = readiness.Readiness(runtime, FakeManager())
+        runtime.wrong = "gone"
+        assert await checked.describe() is None
+
+        runtime.wrong = ""
+        runtime.answers.clear()
+        await asyncio.sleep(readiness.AWAY_SECONDS)
+        with pytest.raises(readiness.NotReady, match="gone"):
+            await checked.describe()
+
+        runtime.answers.set()
+        await asyncio.sleep(1)
+        assert await checked.describe() is not None
+
+    run_virtually(start_slowly)
+
+
 async def test_a_runtime_that_goes_away_for_long_ends_the_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

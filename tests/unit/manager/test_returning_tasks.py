@@ -184,7 +184,7 @@ def test_the_stand_in_stays_if_the_task_has_died_with_its_host(cluster):
     assert ids(cluster.running()) == stand_ins
 
 
-def test_a_task_returns_after_its_daemon_has_had_the_time_to_report_its_end(cluster):
+def test_an_older_agents_task_returns_after_it_has_had_the_time_to_report_its_end(cluster):
     task = start(cluster, a_user())
     go_down(cluster, task)
 
@@ -192,6 +192,30 @@ def test_a_task_returns_after_its_daemon_has_had_the_time_to_report_its_end(clus
     assert not cluster.running("db")
     cluster.run(REPORT_DELAY.total_seconds())
 
+    assert ids(cluster.running("db")) == [task.id]
+
+
+def test_a_task_returns_only_on_a_report_about_the_last_return(cluster):
+    task = start(cluster, a_user())
+    earlier = cluster.now
+
+    def report_check(returned_at):
+        change(cluster, stored(cluster, task), lambda t: t.status.checked_after.FromDatetime(returned_at))
+        cluster.settle()
+
+    def mark(node):
+        node.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY))
+        node.status.returned_at.FromDatetime(returned_at)
+
+    go_down(cluster, task)
+    cluster.run(5)
+    returned_at = cluster.now
+    change(cluster, cluster.view.nodes.get(task.node_id), mark)
+    report_check(earlier)
+    cluster.run(20)
+    assert not cluster.running("db")
+
+    report_check(returned_at)
     assert ids(cluster.running("db")) == [task.id]
 
 

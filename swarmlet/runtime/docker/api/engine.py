@@ -51,6 +51,7 @@ LONG_CALL_TIMEOUT_SECONDS: Final = 3600.0
 """The timeout for slow requests, and between two progress messages of a pull."""
 _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
+_RETURN_TIMEOUT_SECONDS = 5.0
 _REASON_BYTES_MAX = 4096
 
 Json = Mapping[str, Any]
@@ -100,6 +101,8 @@ class Engine:
         self._is_closed = False
         self._reading_events: asyncio.Task[None] | None = None
         self._has_events = asyncio.Event()
+        self._is_lost = False
+        """Whether the stream of events has ended, and no new one has begun."""
 
     async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """The method's result: `await engine.call(APIClient.kill, container_id, "SIGTERM")`."""
@@ -129,6 +132,21 @@ class Engine:
         """Returns when the engine responds. It takes no thread, so other calls cannot delay it."""
         async with self._stream("/_ping", {}):
             return
+
+    async def raise_if_starting(self) -> None:
+        """Raises EngineUnavailable if the engine has gone away, and does not answer at once.
+
+        Its socket accepts connections while it starts, and with systemd even before. Meanwhile it stops the
+        containers that it finds, so it must not pass for an engine that is merely slow.
+        """
+        if not self._is_lost:
+            return
+        try:
+            await asyncio.wait_for(self.ping(), _RETURN_TIMEOUT_SECONDS)
+        except TimeoutError:
+            raise EngineUnavailable(
+                f"the Docker Engine at {self.url} has stopped, and does not answer yet"
+            ) from None
 
     async def watch(self) -> None:
         """Starts the stream of events, which reconnects by itself. Returns once it is connected."""
@@ -315,12 +333,14 @@ class Engine:
                 async with self._stream("/events", {"filters": filters}) as response:
                     backoff.reset()
                     self._has_events.set()
+                    self._is_lost = False
                     # Called by the loop, so that an exception in them does not end the stream.
                     loop.call_soon(self._connected, True)
                     try:
                         async for event in documents(response):
                             loop.call_soon(self._event, event)
                     finally:
+                        self._is_lost = True
                         loop.call_soon(self._connected, False)
             except SwarmletError as error:
                 _log.warning("no events from the engine", url=self.url, error=str(error))

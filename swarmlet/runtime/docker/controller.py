@@ -1,0 +1,449 @@
+"""Drives the container of one task: decides when to pull, create, start and stop.
+
+Made by the docker runtime, and called by the task's machine. `Containers` knows the container's state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import structlog
+from docker import APIClient
+
+from swarmlet.api import pb
+from swarmlet.api.pushed_images import is_pushed
+from swarmlet.api.tasktemplates import container_name
+from swarmlet.rules.engineoptions import newer_options
+from swarmlet.rules.volumes import volume_names
+from swarmlet.runtime.base import (
+    Execution,
+    LogRecord,
+    TaskFailed,
+    TaskInterrupted,
+    TaskRejected,
+    TaskResources,
+    Usage,
+)
+from swarmlet.runtime.container_state import Controller, stop_grace_seconds_of
+from swarmlet.runtime.docker import exits as docker_exits
+from swarmlet.runtime.docker import usage as docker_usage
+from swarmlet.runtime.docker.api.connection import EngineRefused, EngineUnavailable
+from swarmlet.runtime.docker.config import (
+    OWNER_LABEL,
+    TASK_ID_LABEL,
+    Json,
+    container_config,
+    endpoint_addresses,
+    port_status,
+    with_older_binds,
+)
+from swarmlet.runtime.docker.containers import Container, Containers
+from swarmlet.runtime.docker.errors import cause_first, without_passwords
+from swarmlet.runtime.docker.execution import attach, begin_command, run_command
+from swarmlet.runtime.docker.host_ports import naming_programs
+from swarmlet.runtime.docker.images.pulls import lacks_image
+from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on_networks
+from swarmlet.runtime.docker.networks.hosts_file import hidden
+from swarmlet.runtime.docker.volumes.checks import other_writer, reconcile_volumes, reject_superseded
+from swarmlet.runtime.docker.volumes.unnamed_volumes import inside_project_files, reported, with_inherited
+from swarmlet.util.task_set import first_of, run_to_completion
+
+T = TypeVar("T")
+_log = structlog.get_logger(__name__)
+_OTHER_WRITER_POLL_SECONDS = 0.5
+_KILL_SECONDS = 10.0
+"""How long a killed container may take to end before it is looked at and killed again."""
+
+
+class DockerController(Controller):
+    """Implements `runtime.base.TaskController`."""
+
+    def __init__(
+        self,
+        runtime: Containers,
+        task: pb.Task,
+        resources: TaskResources,
+        progress: Callable[[str], None],
+    ) -> None:
+        super().__init__(task, resources)
+        self._runtime = runtime
+        self._progress = progress
+        self._grace_ends: float | None = None
+        """In the loop's time; None until the container was told to stop."""
+        self._acting: asyncio.Task[Any] | None = None
+        self._renewed = inside_project_files(task)
+        """The targets of unnamed volumes that are not passed on."""
+
+    async def prepare(self) -> None:
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            if container is not None:
+                container.update_from(await self._runtime.engine.inspect(container.id))
+                if container.is_running or container.ended.is_set():
+                    self._runtime.networks.use(self._task)
+                    return
+        with _engine_errors(TaskRejected):
+            endpoints = await self._runtime.networks.endpoints(self._task)
+            if container is None:
+                unowned = await self._runtime.folders.without_owner(self._task)
+                with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
+                    container = await self._create(endpoints)
+                container.update_from(await self._runtime.engine.inspect(container.id))
+                self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
+                await self._runtime.folders.give(unowned, container.inspected)
+            if len(endpoints) > 1:
+                await self._act(self._runtime.networks.connect(container.id, endpoints))
+
+    async def start(self) -> None:
+        container = await self._known()
+        if self._stopping.is_set():
+            raise TaskFailed("task: stopped before it was started")
+        container.may_run = True
+        try:
+            if not container.is_running and not container.ended.is_set():
+                with _engine_errors(TaskFailed):
+                    await self._until_only_writer()
+                    await reject_superseded(self._runtime.engine, volume_names(self._task))
+                    await self._runtime.folders.start(self._task, container.inspected)
+                async with naming_programs(self._task):
+                    with _engine_errors(TaskFailed, "starting container failed: "):
+                        await self._act(self._started(container))
+            elif container.is_running:
+                with _engine_errors(TaskFailed):
+                    await self._runtime.folders.start(self._task, container.inspected)
+        finally:
+            self._begun.set()
+        with _engine_errors(TaskFailed):
+            # For the pid, the address and the published ports.
+            container.update_from(await self._runtime.engine.inspect(container.id))
+            if self._runtime.networks.is_on_overlay(self._task):
+                container.host_address = await self._runtime.networks.host_address(container.id)
+        self._runtime.watch_data(container)
+        if container.health:
+            await self._until_healthy(container)
+
+    async def _until_only_writer(self) -> None:
+        if not self._task.spec.placement.single_writer or self._task.one_off:
+            return
+        while name := await other_writer(self._runtime.engine, self._task):
+            self._progress(f"waiting for the end of container {name}, which writes to its volume")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), _OTHER_WRITER_POLL_SECONDS)
+                raise TaskFailed("task: stopped before it was started")
+
+    async def _started(self, container: Container) -> None:
+        async with contextlib.AsyncExitStack() as meanwhile:
+            if address := self._runtime.networks.address_to_hide(self._task):
+                hosts_file = await self._runtime.hosts_file(container)
+                await meanwhile.enter_async_context(hidden(address, hosts_file))
+            await self._runtime.engine.call_long(APIClient.start, container.id)
+
+    async def wait(self) -> None:
+        container = await self._known()
+        if await self._has_lost_its_socket(container):
+            await self.shutdown()
+            raise TaskFailed("task: the socket that it had mounted was replaced", container.exit_code)
+        await self._until_ended(container)
+
+    async def _has_lost_its_socket(self, container: Container) -> bool:
+        """Whether the container has mounted a daemon socket that was removed since.
+
+        That happens when the socket unit restarts. False for a task that no other would replace.
+        """
+        sockets, spec = self._runtime.api_sockets, self._task.spec
+        if spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or not spec.container_spec.mounts:
+            return False
+        return sockets is not None and await asyncio.to_thread(sockets.is_cut_off, container.inspected)
+
+    async def shutdown(self) -> None:
+        container = await self._stop_requested()
+        if container is None:
+            return
+        spec = self._task.spec.container_spec
+        signal = spec.stop_signal or container.inspected.get("Config", {}).get("StopSignal") or "SIGTERM"
+        # It may have been told already, because it is unhealthy.
+        if self._grace_ends is None and await self._kill(container, signal):
+            self._grace_ends = asyncio.get_running_loop().time() + stop_grace_seconds_of(spec)
+        if self._grace_ends is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(self._grace_ends):
+                    await container.ended.wait()
+        await self._kill_until_ended(container)
+
+    async def terminate(self) -> None:
+        container = await self._stop_requested()
+        if container is not None:
+            await self._kill_until_ended(container)
+        elif (ended := self._runtime.container(self._task.id)) is not None:
+            # The container has ended, but a user may have started it again.
+            with _engine_errors(TaskFailed):
+                await self._runtime.force_stop(ended)
+
+    async def release(self) -> None:
+        self._resources = replace(self._resources, secrets={}, configs={})
+        container = self._runtime.container(self._task.id)
+        self._runtime.cleanup.task_ended(
+            self._task.id, container.inspected.get("Image", "") if container else ""
+        )
+        if container is not None:
+            self._runtime.report_data(self._task, container)
+        await self._runtime.folders.release(self._task, container.inspected if container else {})
+        await asyncio.to_thread(self._runtime.files.remove, self._task.id)
+
+    async def remove(self) -> None:
+        await self._no_more_starts()
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            await self._runtime.remove(self._task.id)
+            await self._runtime.networks.release(self._task)
+
+    async def is_alive(self) -> bool:
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            if container is None:
+                await self._runtime.engine.ping()
+                return True
+            container.update_from(await self._runtime.engine.inspect(container.id))
+        return container.is_alive
+
+    def container_status(self) -> pb.ContainerStatus | None:
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            return None
+        return pb.ContainerStatus(
+            container_id=container.id,
+            pid=container.pid,
+            exit_code=container.exit_code or 0,
+            unnamed_volumes=reported(self._task, container.inspected, self._renewed),
+        )
+
+    def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            return []
+        return endpoint_addresses(self._task, container.inspected, container.host_address)
+
+    def network_namespace(self) -> Path | None:
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            return None
+        # The file in /proc needs CAP_SYS_PTRACE if the task runs as another user, and the unit has none.
+        sandbox = container.inspected.get("NetworkSettings", {}).get("SandboxKey") if container.pid else ""
+        return Path(sandbox or f"/proc/{container.pid}/ns/net")
+
+    def port_status(self) -> pb.PortStatus | None:
+        container = self._runtime.container(self._task.id)
+        return port_status(self._task, container.inspected) if container else None
+
+    async def logs(self, options: pb.LogOptions) -> AsyncIterator[LogRecord]:
+        if options.follow:
+            # The engine follows only running containers: before the start, the log would end at once.
+            await first_of(self._begun.wait(), self._stopping.wait())
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            # As in Docker, a task whose container was pruned just has no log any more.
+            if container is None or container.gone.is_set():
+                return
+            tty = self._task.spec.container_spec.tty
+            records = self._runtime.engine.logs(container.id, options, tty=tty)
+            try:
+                async with contextlib.aclosing(records):
+                    async for record in records:
+                        yield record
+            except EngineRefused as error:
+                # It is being removed just now.
+                if error.status not in (404, 409):
+                    raise
+
+    async def execute(self, spec: pb.ExecSpec) -> Execution:
+        container = await self._running()
+        engine = self._runtime.engine
+        with _engine_errors(TaskFailed):
+            if spec.command:
+                return await run_command(engine, container, spec)
+            tty = self._task.spec.container_spec.tty
+            return await attach(engine, container, tty=tty, stdin=spec.stdin)
+
+    async def connect(self, spec: pb.ExecSpec) -> Execution:
+        container = await self._known()
+        with _engine_errors(TaskFailed):
+            return await attach(self._runtime.engine, container, tty=spec.tty, stdin=spec.stdin)
+
+    async def execute_detached(self, spec: pb.ExecSpec) -> None:
+        container = await self._running()
+        with _engine_errors(TaskFailed):
+            await begin_command(self._runtime.engine, container, spec)
+
+    async def usage(self) -> Usage | None:
+        container = self._runtime.container(self._task.id)
+        if container is None or not container.is_running:
+            return None
+        with _engine_errors(TaskFailed):
+            return await docker_usage.container_usage(self._runtime.engine, container.id)
+
+    async def _raise_for_end(self) -> None:
+        container = await self._known()
+        with _engine_errors(TaskFailed):
+            await docker_exits.raise_for_end(self._runtime.engine, container)
+
+    async def _health_output(self) -> str:
+        return await docker_exits.health_output(self._runtime.engine, await self._known())
+
+    async def _running(self) -> Container:
+        container = await self._known()
+        if not container.is_running:
+            raise TaskFailed(f"Container {container.id} is not running")
+        return container
+
+    async def _create(self, endpoints: Sequence[NetworkEndpoint]) -> Container:
+        api_version = await self._runtime.engine.version()
+        for option in newer_options(self._task.spec.container_spec):
+            if api_version >= option.api_version:
+                continue
+            if option.is_vital:
+                raise TaskRejected(f"{option.asked}: this requires Docker Engine {option.release}")
+            _log.warning(
+                "the engine is too old, and ignores an option", task=self._task.id, option=option.asked
+            )
+        confinement = await self._runtime.confinement()
+        create = self._runtime.files.create
+        # Awaited even if cancelled: otherwise the thread could write files after their removal.
+        files = await run_to_completion(
+            asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
+        )
+        config = container_config(
+            self._task,
+            self._resources,
+            owner=self._runtime.owner,
+            files=files,
+            with_labels=confinement.has_labels,
+        )
+        config = on_networks(config, endpoints)
+        await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
+        mounts = with_inherited(config["HostConfig"]["Mounts"], self._task)
+        config["HostConfig"]["Mounts"] = await self._runtime.folders.with_saved_files(self._task, mounts)
+        if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
+            config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)
+        if api_version < (1, 42):
+            config = with_older_binds(config)
+        pull_auth = self._task.spec.container_spec.pull_auth
+        images = self._runtime.pushed_images if is_pushed(config["Image"]) else self._runtime.images
+        pull = partial(images.provide, config["Image"], pull_auth, self._progress)
+        await self._runtime.cleanup.provide(self._task, config["Image"], pull)
+        try:
+            return await self._act(self._created(config))
+        except EngineRefused as error:
+            if not lacks_image(error):
+                raise
+        await images.replace(config["Image"], pull_auth, self._progress)
+        return await self._act(self._created(config))
+
+    async def _created(self, config: Json) -> Container:
+        name = container_name(self._task)
+        config = await self._runtime.log_limit.applied_to(config)
+        try:
+            made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
+        except EngineUnavailable:
+            self._runtime.mark_uncertain(self._task.id)
+            raise
+        except EngineRefused as error:
+            if error.status != 409:
+                raise
+            container_id = await self._adopted_by_name(name, error)
+        else:
+            container_id = str(made["Id"])
+            for warning in made.get("Warnings") or ():
+                _log.warning("the engine warned about a container", task=self._task.id, warning=warning)
+        container = self._runtime.keep(self._task.id, container_id)
+        container.may_run, container.is_watched = False, True
+        return container
+
+    async def _adopted_by_name(self, name: str, conflict: EngineRefused) -> str:
+        """The id of our container if the answer to its creation was lost; else raises `conflict`."""
+        found = await self._runtime.engine.inspect(name)
+        labels = found["Config"]["Labels"] or {} if found else {}
+        ours = {OWNER_LABEL: self._runtime.owner, TASK_ID_LABEL: self._task.id}
+        if found is None or not ours.items() <= labels.items():
+            raise conflict
+        return str(found["Id"])
+
+    async def _act(self, action: Coroutine[Any, Any, T]) -> T:
+        """Runs `action` to its end even if the caller is cancelled; stopping the task waits for it."""
+        acting = asyncio.create_task(action)
+        self._acting = acting
+        try:
+            return await asyncio.shield(acting)
+        except asyncio.CancelledError:
+            acting.add_done_callback(_log_abandoned)
+            raise
+
+    async def _no_more_starts(self) -> None:
+        self._stopping.set()
+        if self._acting is not None:
+            await asyncio.wait([self._acting])
+
+    async def _known(self) -> Container:
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+        container = self._runtime.container(self._task.id)
+        if container is None:
+            raise TaskFailed(f"No such container: {container_name(self._task)}")
+        return container
+
+    async def _stop_requested(self) -> Container | None:
+        """Prevents further starts. Returns the container if it may be running."""
+        await self._no_more_starts()
+        with _engine_errors(TaskFailed):
+            await self._runtime.ready()
+            container = self._runtime.container(self._task.id)
+            if container is None or container.ended.is_set():
+                return None
+            # A start whose answer was lost may have worked: only the engine knows.
+            container.update_from(await self._runtime.engine.inspect(container.id))
+        return container if container.is_running else None
+
+    async def _kill(self, container: Container, signal: str) -> bool:
+        """Sends the container a signal. Returns False if it no longer runs."""
+        with _engine_errors(TaskFailed):
+            try:
+                await self._runtime.engine.call(APIClient.kill, container.id, signal)
+            except EngineRefused as error:
+                if error.status not in (404, 409):
+                    raise
+                container.update_from(await self._runtime.engine.inspect(container.id))
+                return container.is_running
+        return True
+
+    async def _kill_until_ended(self, container: Container) -> None:
+        while not container.ended.is_set() and await self._kill(container, "SIGKILL"):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(container.ended.wait(), _KILL_SECONDS)
+
+
+@contextlib.contextmanager
+def _engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str = "") -> Iterator[None]:
+    """Turns the engine's errors into errors of the task: `refused` if the request was wrong (status 4xx)."""
+    try:
+        yield
+    except EngineUnavailable as error:
+        raise TaskInterrupted(str(error)) from error
+    except EngineRefused as error:
+        kind = TaskFailed if error.status >= 500 else refused
+        raise kind(cause_first(prefix + without_passwords(str(error)))) from error
+    except OSError as error:
+        raise TaskFailed(f"cannot write the task's files: {error}") from error
+
+
+def _log_abandoned(task: asyncio.Task[Any]) -> None:
+    """Logs the failure of an action whose caller was cancelled."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        _log.info("an abandoned operation failed", error=str(error))
