@@ -40,6 +40,7 @@ _COMMAND_GROUPS = {
     "secret": Lazy("swarmlet.cli.commands.secret_config", "secret", "Manage Swarm secrets"),
     "service": Lazy("swarmlet.cli.commands.service.group", "service", "Manage Swarm services"),
     "stack": Lazy("swarmlet.cli.commands.stack.group", "stack", "Manage Swarm stacks"),
+    "status": Lazy("swarmlet.cli.commands.status", "status", "Show the problems of the swarm"),
     "swarm": Lazy("swarmlet.cli.commands.swarm.group", "swarm", "Manage Swarm"),
     "system": Lazy("swarmlet.cli.commands.system.group", "system", "Manage this daemon"),
     "volume": Lazy("swarmlet.cli.commands.volume.group", "volume", "Manage the local volumes of all nodes"),
@@ -54,7 +55,7 @@ _COMMAND_GROUPS = {
     "stats": Lazy("swarmlet.cli.commands.service.stats", "stats", hidden=True),
 }
 _SECTIONS = {
-    "Common Commands": ("compose", "service", "node", "dashboard"),
+    "Common Commands": ("compose", "service", "node", "status", "dashboard"),
     "Management Commands": (
         "backup",
         "certificate",

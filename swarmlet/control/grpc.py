@@ -147,7 +147,11 @@ def add_control_to_server(
 
 
 async def _options(context: _Context, identify: Identify, operation: Operation[Any, Any]) -> CallOptions:
-    author = await identify(context) if operation.is_change else None
+    return options_of(context, await identify(context) if operation.is_change else None)
+
+
+def options_of(context: _Context, author: pb.Author | None = None) -> CallOptions:
+    """Returns the options that the caller has set."""
     may_be_stale = STALE_METADATA in dict(context.invocation_metadata() or ())
     remaining = context.time_remaining()
     if remaining is None:

@@ -48,15 +48,16 @@ class Watches(ControlBase):
         response = pb.WatchResponse(snapshot=is_snapshot)
         size_bytes = 0
         for kind, value in events:
+            if size_bytes > RESPONSE_BYTES_MAX:
+                response.continues = True
+                yield response
+                response = pb.WatchResponse()
+                size_bytes = 0
             event = response.events.add(kind=kind)
             shown = getattr(event.object, kind_of(value))
             shown.CopyFrom(value)
             self._prepare(shown)
             size_bytes += event.ByteSize()
-            if size_bytes > RESPONSE_BYTES_MAX:
-                yield response
-                response = pb.WatchResponse()
-                size_bytes = 0
         if response.events or response.snapshot:
             yield response
 

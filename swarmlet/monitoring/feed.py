@@ -20,11 +20,10 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.interface import CallOptions
-from swarmlet.monitoring.problems.consensus import conditions_row
 from swarmlet.monitoring.problems.detection import Problem
-from swarmlet.monitoring.rows import ROWS, Row
+from swarmlet.monitoring.rows import ROWS
 from swarmlet.monitoring.shared_poller import SharedPoller
+from swarmlet.monitoring.standing import STALE, standing_of
 from swarmlet.monitoring.view_model import ViewModel
 
 if TYPE_CHECKING:
@@ -39,15 +38,12 @@ PAUSE_SHARE: Final = 15
 POLL_SECONDS: Final = 1.0
 """The pause between looks at the group of managers, and at problems that only show after a while."""
 _RETRY_SECONDS: Final = 1.0
-_LOADING_TURNS_MAX: Final = 50
-"""A large cluster comes in several parts; the first frame has them all, unless they never end."""
 _LINGER_SECONDS: Final = 10.0
 EVENTS_AT_ONCE: Final = 300
 """Events handled before other work gets a turn on the event loop: some 10 ms."""
 PACKED_FROM_BYTES: Final = 16 * 1024
 
-_KINDS = (*ROWS, "cluster")
-_STALE = CallOptions(may_be_stale=True)
+EVERYTHING: Final = pb.WatchRequest(kinds=(*ROWS, "cluster"))
 
 log = structlog.get_logger(__name__)
 
@@ -70,7 +66,8 @@ class Feed(SharedPoller):
         self._snapshot: tuple[int, Frame] | None = None
         self._updates = asyncio.Event()
         self._changed = asyncio.Event()
-        self._lost_since = 0.0
+        self._is_loading = True
+        """Whether the snapshot of the cluster is incomplete: a large one comes in several parts."""
 
     @property
     def problems(self) -> list[Problem] | None:
@@ -106,7 +103,7 @@ class Feed(SharedPoller):
 
     def _forget(self) -> None:
         self._era, self._snapshot = "", None
-        self._view_model, self._lost_since = ViewModel(), 0.0
+        self._view_model, self._is_loading = ViewModel(), True
         self._frames.clear()
 
     async def _run(self) -> None:
@@ -123,60 +120,34 @@ class Feed(SharedPoller):
         """Watches the whole cluster in this manager's own state, which also works without a quorum."""
         while True:
             try:
-                request = pb.WatchRequest(kinds=_KINDS)
-                async with aclosing(self._node.control(_STALE).watch(request)) as responses:
+                async with aclosing(self._node.control(STALE).watch(EVERYTHING)) as responses:
                     async for response in responses:
                         if response.snapshot:
                             self._view_model, self._era = ViewModel(self._view_model.standing), ""
-                        for start in range(0, max(1, len(response.events)), EVENTS_AT_ONCE):
-                            self._view_model.apply(response.events[start : start + EVENTS_AT_ONCE])
-                            # Each time: the first frame waits until there is no more.
-                            self._changed.set()
-                            await asyncio.sleep(0)
+                            self._is_loading = True
+                        await apply_in_slices(self._view_model, response)
+                        self._is_loading &= response.continues
+                        self._changed.set()
             except SwarmletError as error:
                 log.debug("the dashboard cannot watch the cluster", reason=error.message)
+                self._is_loading = False
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _poll(self) -> None:
         while True:
-            self._view_model.set_quorum_status(await self._quorum_status())
+            self._view_model.set_quorum_status(await standing_of(self._node, self._view_model.standing))
             self._changed.set()
             await asyncio.sleep(POLL_SECONDS)
-
-    async def _quorum_status(self) -> Row:
-        info = self._node.info()
-        since = round(time.time() - info.majority_lost_seconds, 1)
-        self._lost_since = 0.0 if info.leader_id else self._lost_since or since
-        managers = [
-            {
-                "id": node.id,
-                "address": node.manager_status.addr,
-                "reachable": node.manager_status.reachability == pb.REACHABILITY_REACHABLE,
-            }
-            for node in await managers_of(self._node)
-        ]
-        return {
-            "leader": info.leader_id,
-            "managers": managers,
-            "warnings": [info.error] if info.error else list(info.warnings),
-            "lost": self._lost_since,
-            "schedulesPaused": info.schedules_paused,
-            "self": info.node_id,
-            "answers": self._node.hostname,
-            "version": info.version,
-            **conditions_row(info.raft_conditions),
-        }
 
     async def _write(self) -> None:
         looked = 0.0
         while True:
             await self._changed.wait()
-            for _ in range(_LOADING_TURNS_MAX):
-                self._changed.clear()
-                await asyncio.sleep(COMBINED_SECONDS)
-                if self._era or not self._changed.is_set():
-                    break
+            await asyncio.sleep(COMBINED_SECONDS)
             self._changed.clear()
+            if self._is_loading:
+                # A part of the cluster would show problems that are none, and miss others.
+                continue
             now, used = time.monotonic(), time.thread_time()
             is_complete = now - looked >= POLL_SECONDS
             if is_complete:
@@ -201,19 +172,15 @@ class Feed(SharedPoller):
         updates.set()
 
 
+async def apply_in_slices(view_model: ViewModel, response: pb.WatchResponse) -> None:
+    """Applies the events, and lets other work run in between."""
+    for start in range(0, len(response.events), EVENTS_AT_ONCE):
+        view_model.apply(response.events[start : start + EVENTS_AT_ONCE])
+        await asyncio.sleep(0)
+
+
 def packed(text: str) -> Frame:
     """Compresses a frame once for all tabs, which decompress it themselves."""
     if len(text) < PACKED_FROM_BYTES:
         return text
     return zlib.compress(text.encode(), 1)
-
-
-async def managers_of(node: Node) -> list[pb.Node]:
-    """The swarm's managers; none if this one cannot list them."""
-    only_managers = pb.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
-    try:
-        found = (await node.control(_STALE).list_nodes(only_managers)).nodes
-    except SwarmletError as error:
-        log.debug("the managers cannot be listed", reason=error.message)
-        return []
-    return [each for each in found if each.HasField("manager_status")]

@@ -21,6 +21,7 @@ from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
 from swarmlet.rules.convergence.slot_tasks import is_done
 from swarmlet.rules.copies import describe_copies
+from swarmlet.rules.departure import is_silent
 from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
@@ -49,7 +50,8 @@ def node_row(node: pb.Node) -> Row:
         "address": node.status.addr,
         "copies": describe_copies(node),
         "portConflicts": list(node.description.port_conflicts),
-        "since": seconds(node.updated_at),
+        "isSilent": is_silent(node),
+        "since": seconds(node.status.silent_since) or seconds(node.updated_at),
         "gaps": [
             {"ended": seconds(gap.ended_at), "seconds": gap.duration_ns / 1e9} for gap in node.status.gaps
         ],
@@ -191,6 +193,7 @@ def task_row(task: pb.Task) -> Row:
         "version": task.spec_version.index,
         "error": status.err,
         "message": status.message if status.err else "",
+        "waitsFor": "" if task.node_id else status.pending_reason,
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,

@@ -9,7 +9,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems import detection as problems
@@ -17,13 +17,22 @@ from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
 from swarmlet.monitoring.problems.consensus import consensus_problems
 from swarmlet.monitoring.problems.detection import Health, Problem
+from swarmlet.monitoring.problems.folding import Holders, claim_holders, folded, with_suspects
 from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.images import image_problems
 from swarmlet.monitoring.problems.jobs import job_problem
+from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
 from swarmlet.monitoring.rows import ROWS, Row
 
 NO_STANDING: Final[Row] = {"leader": "", "managers": [], "warnings": [], "lost": 0, "self": "", "answers": ""}
+
+
+class Totals(NamedTuple):
+    nodes: int
+    ready_nodes: int
+    wanted_tasks: int
+    running_tasks: int
 
 
 def dumps(value: Any) -> str:
@@ -110,8 +119,9 @@ class ViewModel:
         """
         services = self._rows["service"]
         moved = move_ends(self._rows["volume_claim"].values())
+        holders = claim_holders(self._rows["volume_claim"].values())
         for service_id in services if is_complete else self._changed["service"] & services.keys():
-            self._evaluate_service(services[service_id], now, moved)
+            self._evaluate_service(services[service_id], now, moved, holders)
         rows: list[str] = []
         for kind, ids in self._changed.items():
             known = ids & self._rows[kind].keys()
@@ -143,10 +153,23 @@ class ViewModel:
             f'"snapshot":true,"set":{{{rows}}},"standing":{dumps(self.standing)},"problems":{self._problems}'
         )
 
+    def totals(self) -> Totals:
+        """Counts the nodes, and the tasks of services that are no jobs, as of the last `changes`."""
+        nodes, services = self._rows["node"].values(), self._rows["service"].values()
+        counted = [self._health[service["id"]] for service in services if service["iteration"] is None]
+        return Totals(
+            nodes=len(nodes),
+            ready_nodes=sum(node["state"] == "ready" for node in nodes),
+            wanted_tasks=sum(max(health.wanted - health.completed, 0) for health in counted),
+            running_tasks=sum(health.running for health in counted),
+        )
+
     def _with_health(self, service_id: str) -> Row:
         return {**self._rows["service"][service_id], **self._health[service_id].row()}
 
-    def _evaluate_service(self, service: Row, now: float, moved: Mapping[str, float]) -> None:
+    def _evaluate_service(
+        self, service: Row, now: float, moved: Mapping[str, float], holders: Holders
+    ) -> None:
         service_id = service["id"]
         tasks = self._tasks_of.get(service_id, {}).values()
         health = problems.health_of(service, tasks, now, moved)
@@ -156,7 +179,7 @@ class ViewModel:
         if is_stopped_for_backup(service, health, now):
             found = None
         elif service["iteration"] is None:
-            found = problems.service_problem(service, health, now, self._rows["node"])
+            found = problems.service_problem(service, health, now)
             found = with_closed_ports(found, service, tasks)
         else:
             found = job_problem(service, health, tasks, now)
@@ -164,6 +187,7 @@ class ViewModel:
         if found is not None:
             # What fails again and again does so since the first time.
             since = found.since if before is None else min(before.since, found.since)
+            found = with_suspects(found, service, tasks, holders, now)
             self._service_problems[service_id] = replace(found, since=since)
 
     def _all_problems(self, now: float) -> list[Problem]:
@@ -175,14 +199,13 @@ class ViewModel:
         of_nodes = [problems.node_problem(node, running[node["id"]], now) for node in lost]
         down = [found for found in of_nodes if found is not None]
         names = {node["id"]: node["name"] for node in nodes.values()}
-        managers = problems.manager_problems(self.standing, names, {found.id for found in down})
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)
         disks = filter(None, map(problems.disk_problem, nodes.values()))
         certificates = (problems.certificate_problem(row, now) for row in self._rows["certificate"].values())
-        return problems.sorted_problems(
+        return folded(
             [
-                *managers,
+                *manager_problems(self.standing, names),
                 *consensus_problems(self.standing, names),
                 *down,
                 *filter(None, [gap_problem(nodes.values(), now)]),
@@ -192,7 +215,7 @@ class ViewModel:
                 *volumes,
                 *filter(None, map(problems.opened_path_problem, services)),
                 *image_problems(services, self._rows["followed_tag"].values()),
-                *self._backups.problems(now),
+                *self._backups.problems(now, self._service_problems),
                 *filter(None, certificates),
                 *self._service_problems.values(),
             ]

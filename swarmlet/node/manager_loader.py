@@ -21,6 +21,7 @@ _MODULES = (
     "swarmlet.node.backup.repair",
     "swarmlet.node.manager.quorum_warnings",
     "swarmlet.node.metrics.managers",
+    "swarmlet.monitoring.report",
 )
 """They import all the rest."""
 

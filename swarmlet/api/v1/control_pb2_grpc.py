@@ -3201,6 +3201,11 @@ class LocalSwarmStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardResponse.FromString,
                 _registered_method=True)
+        self.ListProblems = channel.unary_unary(
+                '/swarmlet.v1.LocalSwarm/ListProblems',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
+                _registered_method=True)
         self.CreateConfigNetwork = channel.unary_unary(
                 '/swarmlet.v1.LocalSwarm/CreateConfigNetwork',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.CreateNetworkRequest.SerializeToString,
@@ -3271,6 +3276,13 @@ class LocalSwarmServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListProblems(self, request, context):
+        """What the dashboard of this manager lists. It also answers without a leader, which is then a problem.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateConfigNetwork(self, request, context):
         """Configuration-only networks belong to this node's engine, not to the swarm.
         """
@@ -3332,6 +3344,11 @@ def add_LocalSwarmServicer_to_server(servicer, server):
                     servicer.OpenDashboard,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardResponse.SerializeToString,
+            ),
+            'ListProblems': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListProblems,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListProblemsRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListProblemsResponse.SerializeToString,
             ),
             'CreateConfigNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateConfigNetwork,
@@ -3565,6 +3582,33 @@ class LocalSwarm:
             '/swarmlet.v1.LocalSwarm/OpenDashboard',
             swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.OpenDashboardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListProblems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.LocalSwarm/ListProblems',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

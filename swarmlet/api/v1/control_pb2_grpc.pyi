@@ -719,6 +719,8 @@ class LocalSwarmStub:
     Restore: _grpc.StreamUnaryMultiCallable[_control_pb2.RestoreRequest, _control_pb2.RestoreResponse]
     OpenDashboard: _grpc.UnaryUnaryMultiCallable[_control_pb2.OpenDashboardRequest, _control_pb2.OpenDashboardResponse]
     """Serves the dashboard on loopback from now on, where the daemon was not told another address."""
+    ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
+    """What the dashboard of this manager lists. It also answers without a leader, which is then a problem."""
     CreateConfigNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
     """Configuration-only networks belong to this node's engine, not to the swarm."""
     ListConfigNetworks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListConfigNetworksRequest, _control_pb2.ListNetworksResponse]
@@ -737,6 +739,8 @@ class LocalSwarmAsyncStub(LocalSwarmStub):
     Restore: _aio.StreamUnaryMultiCallable[_control_pb2.RestoreRequest, _control_pb2.RestoreResponse]  # type: ignore[assignment]
     OpenDashboard: _aio.UnaryUnaryMultiCallable[_control_pb2.OpenDashboardRequest, _control_pb2.OpenDashboardResponse]  # type: ignore[assignment]
     """Serves the dashboard on loopback from now on, where the daemon was not told another address."""
+    ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
+    """What the dashboard of this manager lists. It also answers without a leader, which is then a problem."""
     CreateConfigNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
     """Configuration-only networks belong to this node's engine, not to the swarm."""
     ListConfigNetworks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListConfigNetworksRequest, _control_pb2.ListNetworksResponse]  # type: ignore[assignment]
@@ -800,6 +804,14 @@ class LocalSwarmServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.OpenDashboardResponse, _abc.Awaitable[_control_pb2.OpenDashboardResponse]]:
         """Serves the dashboard on loopback from now on, where the daemon was not told another address."""
+
+    @_abc_1.abstractmethod
+    def ListProblems(
+        self,
+        request: _control_pb2.ListProblemsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListProblemsResponse, _abc.Awaitable[_control_pb2.ListProblemsResponse]]:
+        """What the dashboard of this manager lists. It also answers without a leader, which is then a problem."""
 
     @_abc_1.abstractmethod
     def CreateConfigNetwork(

@@ -765,6 +765,7 @@ class NotifiedProblem(_message.Message):
     IS_PENDING_FIELD_NUMBER: _builtins.int
     RECURRENCES_FIELD_NUMBER: _builtins.int
     CHANGED_AT_SECONDS_FIELD_NUMBER: _builtins.int
+    CAUSE_IDS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """Together they identify it."""
     id: _builtins.str
@@ -779,6 +780,10 @@ class NotifiedProblem(_message.Message):
     """How often it has come back soon after it was resolved."""
     changed_at_seconds: _builtins.int
     """Since 1970."""
+    @_builtins.property
+    def cause_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The last few causes that were posted since it was opened. Older leaders store none."""
+
     def __init__(
         self,
         *,
@@ -791,10 +796,11 @@ class NotifiedProblem(_message.Message):
         is_pending: _builtins.bool = ...,
         recurrences: _builtins.int = ...,
         changed_at_seconds: _builtins.int = ...,
+        cause_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_at_seconds", b"changed_at_seconds", "id", b"id", "is_pending", b"is_pending", "is_resolved", b"is_resolved", "kind", b"kind", "reason", b"reason", "recurrences", b"recurrences", "severity", b"severity", "title", b"title"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause_ids", b"cause_ids", "changed_at_seconds", b"changed_at_seconds", "id", b"id", "is_pending", b"is_pending", "is_resolved", b"is_resolved", "kind", b"kind", "reason", b"reason", "recurrences", b"recurrences", "severity", b"severity", "title", b"title"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -128,6 +128,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "stack rm": "shop",
     "stack rollback": "--dry-run shop",
     "stack services": "shop",
+    "status": "--format json",
     "swarm": "init",
     "swarm ca": "--rotate",
     "swarm import": "--dry-run ssh://root@192.0.2.10",

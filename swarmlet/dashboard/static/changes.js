@@ -1,7 +1,7 @@
 // What can be changed, each shown with the command line that does the same.
 
 import { html, signal, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask, me, problems, standing } from "./state.js";
+import { ask, me, problemOf, standing } from "./state.js";
 import { go, image } from "./parts.js";
 
 /** Only operators may change something, and only while there is a leader. */
@@ -133,7 +133,7 @@ export async function rollBack(service) {
   const only = (lines, others, sign) => [...lines].filter((line) => !others.has(line)).map((line) => [sign, line]);
   const nameOf = ([, line]) => line.split(": ", 1)[0];
   const difference = [...only(now, before, "-"), ...only(before, now, "+")].sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
-  const problem = problems.value.find((each) => each.id === service.id);
+  const problem = problemOf(service.id);
   const doubt = problem && !problem.facts?.undo ? " That update does not seem to be the cause of its problem." : "";
   simple("rollback", "service", service, `Roll back ${service.name}`, `It gets back the settings from before its last update.${doubt}`, {
     verb: "Roll back",

@@ -1,10 +1,10 @@
 // Nodes: all of them, one, and the map of everything that runs.
 
 import { html, useState } from "./vendor/preact.js";
-import { all, named, standing, tasksOf } from "./state.js";
+import { all, named, problemOf, standing, tasksOf } from "./state.js";
 import { Ago, Bar, byName, bytes, count, Facts, Filter, go, href, isThere, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { demote, Do, promote, removeNode, setAvailability } from "./changes.js";
-import { problemOf, TaskTable } from "./services.js";
+import { TaskTable } from "./services.js";
 
 const NodeVolumes = volumes("NodeVolumes");
 

@@ -2,12 +2,18 @@
 
 import { html } from "./vendor/preact.js";
 import { all, nameOf, problems, standing } from "./state.js";
-import { Ago, bytes, count, href, Image, Mark, Page, useUse } from "./parts.js";
+import { Ago, bytes, count, href, Image, Mark, Page, State, useUse } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, rollBack, setAvailability } from "./changes.js";
 import { Events } from "./events.js";
 import { LastWords } from "./logs.js";
 
 const LEVEL = { critical: "bad", warning: "warn" };
+
+function Consequence({ of }) {
+  const service = all("service").get(of.id);
+  return html`<li><${State} is=${LEVEL[of.severity]}>${service ? html`<a href=${href("services", service)}>${of.title}</a>` : of.title}<//>
+    ${of.reason && html`<p class="reason">${of.reason}</p>`}${of.advice && html`<p>${of.advice}</p>`}</li>`;
+}
 
 // The swarm remembers only a service's last few tasks, so its failures may have begun earlier than is known.
 function Problem({ of }) {
@@ -23,6 +29,7 @@ function Problem({ of }) {
         ${of.facts?.tasks > 0 && html` · ${count(of.facts.tasks, "task")} last ran there`}</p>
       ${of.reason && html`<p class="reason">${of.reason}</p>`}
       ${of.facts?.task && html`<${LastWords} task=${of.facts.task} />`}
+      ${of.consequences && html`<ul class="consequences" aria-label="Consequences">${of.consequences.map((each) => html`<${Consequence} key=${each.kind + each.id} of=${each} />`)}</ul>`}
       ${of.advice && html`<p>${of.advice}</p>`}
     </div>
     <div class="actions">

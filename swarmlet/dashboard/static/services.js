@@ -1,7 +1,7 @@
 // Services: all of them, and one with its tasks by slot.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
-import { all, ask, nameOf, named, problems, tasksOf } from "./state.js";
+import { all, ask, nameOf, named, problemOf, tasksOf } from "./state.js";
 import { Ago, Bar, byName, bytes, clock, configFacts, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, promoteService, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
@@ -13,7 +13,6 @@ const History = lazy("./history.js")("History");
 const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
 const FAILED = new Set(["failed", "rejected", "orphaned"]);
 
-export const problemOf = (id) => problems.value.find((problem) => problem.id === id);
 const LEVEL = { critical: "bad", warning: "warn" };
 
 /** How a service is, in a word and a mark. */
@@ -90,11 +89,12 @@ export function TaskState({ task }) {
   return html`<${State} is=${is}>${word}<//>`;
 }
 
-const SIGNALS = { 134: "aborted", 137: "killed, perhaps because memory ran out", 139: "crashed", 143: "terminated" };
+// A signal's number tells no cause. Where the node knows one, such as a lack of memory, the task's error has it.
+const SIGNALS = { 134: "aborted", 137: "killed", 139: "crashed", 143: "terminated" };
 const exitOf = ({ exit }) => SIGNALS[exit] ?? "";
 
 function Reason({ task }) {
-  const exit = FAILED.has(task.state) && exitOf(task);
+  const exit = FAILED.has(task.state) && /non-zero exit \(\d+\)$/.test(task.error) && exitOf(task);
   const text = [task.error, exit].filter(Boolean).join(" · ");
   return text && html`<p class="reason">${text}</p>`;
 }

@@ -1,10 +1,10 @@
 // Stacks, and what services use: networks, secrets and configs.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
-import { all, ask, named, nameOf } from "./state.js";
+import { all, ask, named, nameOf, problemOf } from "./state.js";
 import { Ago, byName, configFacts, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf, volumes } from "./parts.js";
 import { Command, commandLine, Do, mayChange, remove, rollBackStack, tell } from "./changes.js";
-import { problemOf, ServiceTable } from "./services.js";
+import { ServiceTable } from "./services.js";
 
 const StackVolumes = volumes("StackVolumes");
 

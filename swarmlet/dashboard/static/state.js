@@ -17,6 +17,15 @@ const tasksBy = { service: new Map(), node: new Map() };
 
 export const standing = signal(null);
 export const problems = signal([]);
+/** The problem of a service or node. One that is a consequence has the entry that lists it as its `cause`. */
+export function problemOf(id) {
+  const own = problems.value.find((each) => each.id === id);
+  if (own) return own;
+  for (const cause of problems.value) {
+    const found = cause.consequences?.find((each) => each.id === id);
+    if (found) return { ...found, cause };
+  }
+}
 /** Who is logged in: undefined while that is not known, null for nobody. */
 export const me = signal(undefined);
 /** Lets this page in at other managers; see elsewhere.js. */

@@ -1,15 +1,17 @@
 """Decides which problems are news: those that have lasted a moment, and those that have stayed away.
 
-A problem is new once, again if it becomes critical, and resolved once. Each time that it comes back, it has
-to stay away longer before it counts as resolved, so one that flaps soon stays open. No I/O and no clock.
+A problem is new once, again if it becomes critical or gets a cause that it has not had, and resolved once.
+Each time that it comes back, it has to stay away longer before it counts as resolved, so one that flaps soon
+stays open. No I/O and no clock.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+import zlib
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL, Problem
@@ -25,66 +27,110 @@ UNDELIVERED_SECONDS_MAX: Final = 24 * 3600.0
 PROBLEMS_MAX: Final = 2_000
 PENDING_MAX: Final = 200
 """Further problems wait until some of these are delivered."""
+CAUSES_MAX: Final = 16
+"""Remembered for one problem."""
 TITLE_LENGTH_MAX: Final = 160
 REASON_LENGTH_MAX: Final = 400
 _CHECK_OUTPUT: Final = re.compile(r"(?<=task: unhealthy): .*")
 """A health check's output is one line. It is not posted: it may have a URL with a password."""
 
 Key = tuple[str, str]
+K = TypeVar("K")
 
 
 class Tracker:
     """For one term of leadership: a new leader watches again before it reports a change."""
 
     def __init__(self) -> None:
-        self._first_seen: dict[Key, float] = {}
-        self._last_seen: dict[Key, float] = {}
+        self._problems = _Sightings[Key]()
+        self._causes = _Sightings[tuple[Key, str]]()
 
     def updated(
-        self, stored: Iterable[pb.NotifiedProblem], problems: Iterable[Problem], now: float
+        self, stored: Iterable[pb.NotifiedProblem], problems: Sequence[Problem], now: float
     ) -> list[pb.NotifiedProblem]:
         """What is to be stored, given the present problems; news is marked as pending."""
         entries = {(entry.kind, entry.id): deepcopy(entry) for entry in stored}
         # The worst comes first, and counts.
-        present: dict[Key, Problem] = {}
+        listed: dict[Key, Problem] = {}
         for problem in problems:
-            present.setdefault((problem.kind, problem.id), problem)
-        self._note(present, entries, now)
+            listed.setdefault((problem.kind, problem.id), problem)
+        # A problem that has become another's consequence is no news by itself, but it is not resolved.
+        present = {*listed, *((each.kind, each.id) for problem in problems for each in problem.consequences)}
+        causes = {key: _cause_ids(problem) for key, problem in listed.items()}
+        self._problems.note(present, now, remembered=entries)
+        self._causes.note([(key, cause) for key in causes for cause in causes[key]], now)
         room = PENDING_MAX - sum(entry.is_pending for entry in entries.values())
-        for key, problem in present.items():
+        for key, problem in listed.items():
             has_room = room > 0 and (key in entries or len(entries) < PROBLEMS_MAX)
-            if has_room and now - self._first_seen[key] >= SETTLE_SECONDS:
+            if has_room and self._problems.has_lasted(key, now):
                 entry = entries.setdefault(key, pb.NotifiedProblem(kind=problem.kind, id=problem.id))
-                room -= _open(entry, problem, now)
+                lasting = [cause for cause in causes[key] if self._causes.has_lasted((key, cause), now)]
+                room -= _open(entry, problem, lasting, now)
         for key, entry in list(entries.items()):
-            if key not in present and not _close(entry, now - self._last_seen[key], now):
+            if key not in present and not _close(entry, now - self._problems.last_seen[key], now):
                 del entries[key]
         return list(entries.values())
 
-    def _note(self, present: Iterable[Key], known: Iterable[Key], now: float) -> None:
+
+class _Sightings(Generic[K]):
+    """Since when, and until when, each key was seen. A short absence does not count."""
+
+    def __init__(self) -> None:
+        self._first_seen: dict[K, float] = {}
+        self.last_seen: dict[K, float] = {}
+
+    def note(self, present: Iterable[K], now: float, remembered: Iterable[K] = ()) -> None:
         for key in present:
             self._first_seen.setdefault(key, now)
-            self._last_seen[key] = now
+            self.last_seen[key] = now
         self._first_seen = {
-            key: at for key, at in self._first_seen.items() if now - self._last_seen[key] < RESOLVE_SECONDS
+            key: at for key, at in self._first_seen.items() if now - self.last_seen[key] < RESOLVE_SECONDS
         }
-        self._last_seen = {key: self._last_seen.get(key, now) for key in (*known, *self._first_seen)}
+        self.last_seen = {key: self.last_seen.get(key, now) for key in (*remembered, *self._first_seen)}
+
+    def has_lasted(self, key: K, now: float) -> bool:
+        return now - self._first_seen[key] >= SETTLE_SECONDS
 
 
-def _open(entry: pb.NotifiedProblem, problem: Problem, now: float) -> bool:
-    """Records a present problem in its entry. Returns whether that is news."""
+def _cause_ids(problem: Problem) -> list[str]:
+    """Returns the problem's own cause, and the first few of its critical consequences."""
+    critical = sorted(f"{each.kind} {each.id}" for each in problem.consequences if each.severity == CRITICAL)
+    causes = [problem.cause_id, *critical[: CAUSES_MAX // 2]]
+    return [f"{zlib.crc32(cause.encode()):x}" for cause in causes]
+
+
+def _open(entry: pb.NotifiedProblem, problem: Problem, lasting: Sequence[str], now: float) -> bool:
+    """Records a present problem in its entry. Returns whether that is news.
+
+    `lasting` are those of its causes that have lasted long enough to be news.
+    """
     if entry.is_resolved and entry.is_pending:
         # Nobody has heard that it was over.
         entry.is_resolved = entry.is_pending = False
-    is_worse = problem.severity == CRITICAL and entry.severity != CRITICAL
-    if entry.severity and not entry.is_resolved and not is_worse:
-        return False
+    title = shortened(problem.title, TITLE_LENGTH_MAX)
+    if entry.severity and not entry.is_resolved:
+        if not entry.cause_ids and entry.title == title:
+            # An older leader has posted it.
+            entry.cause_ids.extend(_cause_ids(problem))
+        is_worse = problem.severity == CRITICAL and entry.severity != CRITICAL
+        # A pending post is not replaced by that of a further cause, which waits for its turn.
+        has_new_cause = not entry.is_pending and not set(lasting) <= set(entry.cause_ids)
+        if not is_worse and not has_new_cause:
+            return False
+    earlier = [] if entry.is_resolved else list(entry.cause_ids)
+    entry.cause_ids[:] = list(dict.fromkeys([*_cause_ids(problem), *earlier]))[:CAUSES_MAX]
     entry.recurrences += entry.is_resolved
     entry.is_resolved, entry.is_pending, entry.changed_at_seconds = False, True, int(now)
-    entry.severity = problem.severity
-    entry.title = shortened(problem.title, TITLE_LENGTH_MAX)
-    entry.reason = shortened(_CHECK_OUTPUT.sub("", problem.reason), REASON_LENGTH_MAX)
+    entry.severity, entry.title = problem.severity, title
+    entry.reason = _posted_reason(problem)
     return True
+
+
+def _posted_reason(problem: Problem) -> str:
+    """Returns the problem's reason and the titles of its consequences, which get up to half of the room."""
+    titles = "; ".join(each.title for each in problem.consequences)
+    results = shortened(f"\nAs a result: {titles}", REASON_LENGTH_MAX // 2) if titles else ""
+    return shortened(_CHECK_OUTPUT.sub("", problem.reason), REASON_LENGTH_MAX - len(results)) + results
 
 
 def _close(entry: pb.NotifiedProblem, absent_seconds: float, now: float) -> bool:

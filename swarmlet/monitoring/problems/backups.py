@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from copy import deepcopy
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
@@ -66,12 +67,17 @@ class BackupProblems:
             if exists and service.spec.task_template.container_spec.mounts:
                 self._volumes[service.id] = service.spec.name, data_volumes(service), saved_volumes(service)
 
-    def problems(self, now: float) -> Iterator[Problem]:
-        """Yields failed and overdue backups; none while schedules are paused, which is its own problem."""
+    def problems(self, now: float, of_services: Mapping[str, Problem]) -> Iterator[Problem]:
+        """Yields failed and overdue backups; none while schedules are paused, which is its own problem.
+
+        A node's fault that keeps a whole service from running also explains the failure of its backup.
+        """
         for job in () if self._is_paused else self._jobs.values():
             is_overdue = job.is_overdue(datetime.fromtimestamp(now, UTC))
             if job.status.error or is_overdue:
-                yield _problem(job, is_overdue=is_overdue)
+                own = of_services.get(job.key)
+                follows = own.follows if own is not None and own.severity == CRITICAL else {}
+                yield replace(_problem(job, is_overdue=is_overdue), follows=follows)
         # Only in a swarm with a repository: others may be backed up in another way.
         if STATE in self._jobs:
             saved = {name for _, _, names in self._volumes.values() for name in names}

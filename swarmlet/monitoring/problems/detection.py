@@ -1,22 +1,22 @@
 """Problems that need a person's attention now, worst first. Pure: from rows and the time to problems.
 
-A service or node has one problem at a time, the worst, with the whole reason: the list must be
+A service or node has one problem at a time, the worst, with the whole reason and a remedy: the list must be
 short enough to read without filters. Normal activity of a cluster, such as starting tasks, is not a
-problem.
+problem. `folding` puts the problems that a node's fault explains into that node's problem.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from enum import Enum, Flag, auto
 from typing import Final
 
-from swarmlet.api.wire import SCHEDULES_PAUSED
-from swarmlet.control.quorum_errors import NO_LEADER
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.copies import REMEDY
+from swarmlet.rules.departure import HEARTBEAT_FAILURE, NOT_RESTARTED
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
@@ -24,6 +24,7 @@ _KINDS: Final = (
     "majority",
     "node",
     "manager",
+    "network",
     "disk",
     "volume",
     "route",
@@ -53,6 +54,34 @@ _TO_GO: Final = frozenset({"shutdown", "remove", "failed", "rejected", "orphaned
 """As a desired state: the task is not wanted any more."""
 
 
+REPLACE_ADVICE: Final = (
+    '"swarmlet node add USER@HOST" replaces it by a host with its name or address, and '
+    '"swarmlet node rm --uninstall NODE" removes it'
+)
+LATE_REASON: Final = f"A task has not started within {START_SECONDS:.0f} s, and reports no error."
+_DEPLOY_ADVICE: Final = "Deploy a version that works."
+_RESTORE_ADVICE: Final = (
+    'If the node is lost for good, "swarmlet volume restore" brings a backup to another one.'
+)
+
+
+class Fault(Flag):
+    """What is wrong with a node, as far as it explains other problems."""
+
+    DOWN = auto()
+    DISK = auto()
+    """It is Ready, but its disk is full or read-only."""
+
+
+class Evidence(Enum):
+    """The tasks that make up the problem of a service or job. `folding` looks at their nodes."""
+
+    PRESENT = auto()
+    """Those that are missing, or have just failed."""
+    FAILED = auto()
+    """All that have failed, however long ago."""
+
+
 @dataclass
 class Health:
     """A service's tasks, counted; part of its row."""
@@ -67,6 +96,8 @@ class Health:
     reason: str = ""
     """The full reason why the last task that should run does not."""
     reason_task: str = ""
+    reason_state: str = ""
+    """The state of that task."""
     reason_at: float = 0
     failing_since: float = 0
     """The first of the failures that have followed each other until now, as far as tasks are remembered."""
@@ -78,6 +109,8 @@ class Health:
     """Whether a task that was created since the last update began has got a node."""
     left_on: set[str] = field(default_factory=set)
     """Nodes that have not reported the end of a task that was replaced."""
+    waits_for_data: bool = False
+    """Whether a task waits because of its volumes."""
 
     def row(self) -> Row:
         return {
@@ -100,17 +133,36 @@ class Problem:
     id: str
     title: str
     reason: str = ""
+    """The cause."""
     since: float = 0
     advice: str = ""
+    """The remedy."""
     facts: Row = field(default_factory=dict)
+    cause_id: str = ""
+    """Tells the causes of one kind and id apart, so that each is posted. Unlike the texts, it is stable."""
+    blames: Mapping[str, Fault] = field(default_factory=dict)
+    """The faults that this problem reports, by node id."""
+    follows: Mapping[str, Fault] = field(default_factory=dict)
+    """By node id: it is only a consequence if each of these nodes is blamed for one of these faults."""
+    evidence: Evidence | None = None
+    advice_as_consequence: str = ""
+    """What is left of `advice` then, beside the remedy of its cause."""
+    consequences: tuple[Problem, ...] = ()
 
     def row(self) -> Row:
-        return {key: value for key, value in vars(self).items() if value}
+        shown = ("severity", "kind", "id", "title", "reason", "since", "advice", "facts")
+        row = {key: getattr(self, key) for key in shown}
+        row["consequences"] = [each.row() for each in self.consequences]
+        return {key: value for key, value in row.items() if value}
 
 
 def slot_of(task: Row) -> object:
     """Returns what a task has in common with those that it replaces."""
     return task.get("slot") or task.get("node", task["id"])
+
+
+def is_wanted(task: Row) -> bool:
+    return task.get("desired", "new") not in _TO_GO
 
 
 def health_of(
@@ -128,19 +180,20 @@ def health_of(
     failures = []
     for task in tasks:
         state, slot = task["state"], slot_of(task)
-        is_wanted = task.get("desired", "new") not in _TO_GO
-        if is_wanted or (is_job and state in FAILED):
+        should_run = is_wanted(task)
+        if should_run or (is_job and state in FAILED):
             slots.add(slot)
         if "node" not in task:
-            health.unplaced += is_wanted
+            health.unplaced += should_run
+            health.waits_for_data |= should_run and task.get("waitsFor") == "volume"
         elif task["created"] >= service["update"]["started"]:
             health.placed_since_update = True
-        if state == "running" and not is_wanted:
+        if state == "running" and not should_run:
             health.left_on.add(task.get("node", ""))
         if is_job and state == "complete":
             completed.add(slot)
             continue
-        if is_wanted:
+        if should_run:
             if state == "running":
                 health.running += 1
                 continue
@@ -159,12 +212,12 @@ def health_of(
             failures.append(task["since"])
         if state in FAILED and is_of_now and now - task["since"] < FAILURE_SECONDS:
             health.failed += 1
-        if task.get("error") and (is_of_now or is_wanted) and task["since"] >= health.reason_at:
+        if task.get("error") and (is_of_now or should_run) and task["since"] >= health.reason_at:
             health.reason, health.reason_at = task["error"], task["since"]
-            health.reason_task = task["id"]
+            health.reason_task, health.reason_state = task["id"], state
     if health.waiting_since - health.reason_at > FAILURE_SECONDS:
         # The service ran well in between.
-        health.reason, health.reason_task, health.reason_at = "", "", 0
+        health.reason, health.reason_task, health.reason_state, health.reason_at = "", "", "", 0
     health.failing_since = _first_in_a_row(failures, health.reason_at)
     health.completed = len(completed)
     health.wanted = len(slots | completed) if service["replicas"] is None else service["replicas"]
@@ -217,26 +270,33 @@ def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
     return not health.placed_since_update if health.unplaced else health.failed > 0
 
 
-def service_problem(
-    service: Row, health: Health, now: float, nodes: Mapping[str, Row] | None = None
-) -> Problem | None:
+def service_problem(service: Row, health: Health, now: float) -> Problem | None:
     """Returns the worst problem of a service that is no job."""
     name, update = service["name"], service["update"]
-    facts = {"undo": is_caused_by_update(service, health, now), "task": health.reason_task}
-    left_on = [nodes[each] for each in health.left_on if each in nodes] if nodes and health.unplaced else []
-    down = sorted(node["name"] for node in left_on if node["state"] == "down")
+    is_undoable = is_caused_by_update(service, health, now)
 
-    def problem(severity: str, title: str, since: float, reason: str = "") -> Problem:
+    def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
         reported = [reason] if reason else []
-        if down:
-            reported.append(
-                f"It waits for {', '.join(down)} to come back, or for another node that can run it."
-            )
         if health.reason and health.reason not in reason:
             reported.append(health.reason)
+        undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
         return Problem(
-            severity, "service", service["id"], title, reason="\n".join(reported), since=since, facts=facts
+            severity,
+            "service",
+            service["id"],
+            title,
+            "\n".join(reported) or _silent_reason(health),
+            since,
+            (advice or task_advice(name, health)) + undo,
+            facts={"undo": is_undoable, "task": health.reason_task},
+            advice_as_consequence=_RESTORE_ADVICE if health.waits_for_data else "",
+            cause_id=health.reason_state or "late",
+            evidence=Evidence.PRESENT,
         )
+
+    def rollback_problem(title: str, since: float, reason: str) -> Problem:
+        found = problem(WARNING, title, since, reason, _DEPLOY_ADVICE)
+        return replace(found, cause_id=f"rollback {update['started']}", evidence=None)
 
     is_short = health.running + health.completed < health.wanted
     # Right after a change there may be no task yet.
@@ -247,13 +307,15 @@ def service_problem(
     if update["state"] in ("paused", "rollback_paused"):
         what = "rollback" if update["state"] == "rollback_paused" else "update"
         title = f"The {what} of {name} is paused, {count}"
-        return problem(severity, title, update["started"], _failure(service["image"], update["message"]))
+        reason = _failure(service["image"], update["message"])
+        found = problem(severity, title, update["started"], reason, _DEPLOY_ADVICE)
+        return replace(found, cause_id=f"{update['state']} {update['started']}", evidence=Evidence.FAILED)
     if update.get("stage") == "pre_start" and not health.running and not health.starting:
         # A first deployment: its tasks are not due yet.
         return None
     failure = _failure(update["failedImage"], update["failure"])
     blamed = failure if update["state"] == "rollback_started" else ""
-    if facts["undo"]:
+    if is_undoable and not health.unplaced:
         blamed = _failure(service["image"], "")
     if is_short and (has_failed or is_late):
         title = f"{name} does not run" if severity == CRITICAL else f"{name} has {count}"
@@ -267,11 +329,33 @@ def service_problem(
         return None
     if update["state"] == "rollback_started":
         title = f"The update of {name} failed and is being rolled back, {count}"
-        return problem(WARNING, title, update["started"], failure or update["message"])
+        return rollback_problem(title, update["started"], failure or update["message"])
     if update["state"] == "rollback_completed" and now - update["completed"] < ROLLBACK_SECONDS:
         title = f"The last update of {name} failed and was rolled back"
-        return problem(WARNING, title, update["completed"], failure)
+        return rollback_problem(title, update["completed"], failure)
     return None
+
+
+def _silent_reason(health: Health) -> str:
+    """Says what is known of tasks that are missing without an error."""
+    if health.starting:
+        return LATE_REASON
+    if health.running + health.completed < health.wanted:
+        return "A task is missing, and none has been created in its place."
+    return ""
+
+
+def task_advice(name: str, health: Health) -> str:
+    """Returns what to do about the tasks of a service or job that do not run."""
+    if health.waits_for_data:
+        return 'Provide what the task waits for. "swarmlet volume ls" shows where its data is.'
+    if health.unplaced:
+        return "Provide a node that meets what the task needs, or change those needs."
+    if health.reason_state == "failed":
+        return f'"swarmlet service logs {name}" shows what it has printed.'
+    if health.reason_state == "rejected":
+        return "Correct what the error names, in the service or on the task's node."
+    return f'"swarmlet service ps --no-trunc {name}" shows the state and the node of each task.'
 
 
 def opened_path_problem(service: Row) -> Problem | None:
@@ -300,10 +384,11 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         return None
     is_down = node["state"] == "down"
     title = f"Node {node['name']} is {'down' if is_down else 'not responding'}"
-    if node["message"] in ("", "heartbeat failure"):
+    reason, advice = node["message"], "Correct that on the host."
+    if reason in ("", HEARTBEAT_FAILURE):
         reason = "Its daemon does not respond: the host, its network or the daemon is down."
-    else:
-        reason = node["message"]
+    if node["message"] in ("", HEARTBEAT_FAILURE, NOT_RESTARTED):
+        advice = 'Start the host, or check its network and "systemctl status swarmlet" there.'
     return Problem(
         CRITICAL if is_down else WARNING,
         "node",
@@ -311,7 +396,10 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         title,
         reason,
         node["since"],
+        f"{advice} If it is gone for good, {REPLACE_ADVICE.replace('NODE', node['name'])}.",
         facts={"tasks": tasks},
+        cause_id="silent" if node["isSilent"] else "not_ready",
+        blames={node["id"]: Fault.DOWN},
     )
 
 
@@ -360,7 +448,9 @@ def certificate_problem(certificate: Row, now: float) -> Problem | None:
         advice = f'The leader keeps trying. "swarmlet certificate renew {name}" tries at once.'
         if certificate["source"] == "user":
             advice = 'Replace it with "swarmlet certificate add".'
-        return Problem(severity, "certificate", certificate["id"], title, error, since, advice)
+        return Problem(
+            severity, "certificate", certificate["id"], title, error, since, advice, cause_id=title
+        )
 
     if not certificate["inUse"]:
         return None
@@ -373,44 +463,6 @@ def certificate_problem(certificate: Row, now: float) -> Problem | None:
         title = f"The certificate of {name} expires on {datetime.fromtimestamp(not_after, UTC):%Y-%m-%d}"
         return problem(WARNING, title, certificate["expiringFrom"])
     return problem(WARNING, f"The certificate of {name} cannot be renewed", 0) if error else None
-
-
-def manager_problems(standing: Row, names: dict[str, str], covered: Collection[str]) -> Iterable[Problem]:
-    """Problems of the group of managers; nodes in `covered` are reported elsewhere."""
-    managers = standing["managers"]
-    if not standing["leader"]:
-        yield Problem(
-            CRITICAL,
-            "majority",
-            "majority",
-            "The managers have no majority: nothing can be changed",
-            "\n".join(text.removeprefix(NO_LEADER).strip() or text for text in standing["warnings"]),
-            standing["lost"],
-            advice="Services keep running on the nodes that are up.",
-        )
-        return
-    if standing.get("schedulesPaused"):
-        yield Problem(WARNING, "manager", "schedules", "Schedules are paused", SCHEDULES_PAUSED)
-    lost = [manager["id"] for manager in managers if not manager["reachable"]]
-    spare = (len(managers) - 1) // 2 - len(lost)
-    if lost and spare <= 0:
-        listed = ", ".join(sorted(names.get(node_id, node_id) for node_id in lost))
-        yield Problem(
-            WARNING,
-            "manager",
-            "margin",
-            "The swarm cannot lose another manager",
-            f"{len(lost)} of {len(managers)} managers cannot be reached: {listed}. "
-            "If one more is lost, nothing can be changed until it is back.",
-            advice='If a manager is gone for good, "swarmlet node add USER@HOST" replaces it by a host with '
-            'its name or address, and "swarmlet node rm --uninstall NODE" removes it.',
-        )
-        return
-    for node_id in lost:
-        if node_id not in covered:
-            title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
-            more = f"{spare} more can be lost before nothing can be changed."
-            yield Problem(WARNING, "manager", node_id, title, more)
 
 
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:

@@ -6,10 +6,10 @@ Each single gap is over before it would be posted as a node that is down.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Final
 
-from swarmlet.monitoring.problems.detection import WARNING, Problem
+from swarmlet.monitoring.problems.detection import WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 
 GAPS_MIN: Final = 3
@@ -19,7 +19,7 @@ GAP_SECONDS_MAX: Final = 60.0
 _NODES_MAX: Final = 10
 
 
-def gap_problem(nodes: Iterable[Row], now: float) -> Problem | None:
+def gap_problem(nodes: Collection[Row], now: float) -> Problem | None:
     """Returns one problem for all nodes with repeated gaps: their cause is often the same."""
     repeated = {node["name"]: gaps for node in nodes if len(gaps := _recent_gaps(node, now)) >= GAPS_MIN}
     if not repeated:
@@ -40,7 +40,12 @@ def gap_problem(nodes: Iterable[Row], now: float) -> Problem | None:
         f"after {3 * period_seconds} s."
     )
     since = min(gaps[GAPS_MIN - 1]["ended"] for gaps in repeated.values())
-    return Problem(WARNING, "node", "gaps", f"{title} falling silent", "\n".join(lines), since, advice)
+    follows = {node["id"]: Fault.DOWN for node in nodes if node["name"] in repeated}
+    title = f"{title} falling silent"
+    reason = "\n".join(lines)
+    return Problem(
+        WARNING, "node", "gaps", title, reason, since, advice, follows=follows, advice_as_consequence=advice
+    )
 
 
 def _recent_gaps(node: Row, now: float) -> list[Row]:

@@ -8,30 +8,47 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection
+from dataclasses import replace
 
-from swarmlet.monitoring.problems.detection import FAILED, START_SECONDS, WARNING, Health, Problem, slot_of
+from swarmlet.monitoring.problems.detection import (
+    FAILED,
+    START_SECONDS,
+    WARNING,
+    Evidence,
+    Health,
+    Problem,
+    slot_of,
+    task_advice,
+)
 from swarmlet.monitoring.rows import Row
 
 
 def job_problem(job: Row, health: Health, tasks: Collection[Row], now: float) -> Problem | None:
     """Returns the job's worst problem. `tasks` are those of all runs that the swarm remembers."""
+    name = job["name"]
 
-    def problem(title: str, reason: str, since: float, task_id: str = "") -> Problem:
-        title, facts = f"Job {job['name']} {title}", {"undo": False, "task": task_id}
-        return Problem(WARNING, "service", job["id"], title, reason, since, facts=facts)
+    def problem(what: str, reason: str, since: float, advice: str, task_id: str = "") -> Problem:
+        title, facts = f"Job {name} {what}", {"undo": False, "task": task_id}
+        return Problem(WARNING, "service", job["id"], title, reason, since, advice, facts, cause_id=what)
 
     runs = [task for task in tasks if "iteration" in task and "oneOff" not in task]
     failed, succeeded_at = _last_outcome(job, health, runs)
     if failed is not None:
-        return problem("fails", failed.get("error", ""), failed["since"], failed["id"])
+        advice = task_advice(name, Health(reason_state=failed["state"]))
+        found = problem("fails", failed.get("error", ""), failed["since"], advice, failed["id"])
+        return replace(found, evidence=Evidence.FAILED)
     if health.waiting_since and now - health.waiting_since > START_SECONDS:
-        return problem("cannot start", health.reason, health.waiting_since, health.reason_task)
+        advice = task_advice(name, health)
+        found = problem("cannot start", health.reason, health.waiting_since, advice, health.reason_task)
+        return replace(found, evidence=Evidence.PRESENT)
     if job["mode"] == "global-job" and not health.wanted and 0 < job["lastRun"] < now - START_SECONDS:
-        return problem("cannot start", "No active node meets its constraints.", job["lastRun"])
+        advice = "Provide such a node, or change the constraints."
+        return problem("cannot start", "No active node meets its constraints.", job["lastRun"], advice)
     # What happened after a skipped run is not known if the history begins later.
     known_from = min((task["created"] for task in runs), default=0)
     if job["schedule"] and job["skippedAt"] > max(succeeded_at, known_from):
-        return problem("has skipped a run", job["skipped"], job["skippedAt"])
+        advice = f'"swarmlet service ps {name}" shows its runs. This is listed until one of them succeeds.'
+        return problem("has skipped a run", job["skipped"], job["skippedAt"], advice)
     return None
 
 

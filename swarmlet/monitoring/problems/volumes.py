@@ -68,6 +68,7 @@ def _unshared_folders(
                     'services; "swarmlet volume export --node" gets the others. If the data does not matter, '
                     "list the folder below x-swarmlet.files."
                 ),
+                cause_id="unshared",
             )
 
 
@@ -86,6 +87,7 @@ def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:
                 "Mount a named volume there, or use --pin-volumes. "
                 "--pin-volumes=false says that the data does not matter."
             ),
+            cause_id="anonymous",
         )
 
 

@@ -19,7 +19,9 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2_grpc
-from swarmlet.control.grpc import ControlSource, add_control_to_server, reporting_errors
+from swarmlet.control.grpc import ControlSource, add_control_to_server, options_of, reporting_errors
+from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.node.clients.problems import list_problems
 from swarmlet.node.process.exit_reason import reason_of
 from swarmlet.node.sockets.config_networks import ConfigNetworks
 from swarmlet.node.sockets.local import open_socket
@@ -43,7 +45,10 @@ class LocalNode(Protocol):
     def state_dir(self) -> Path: ...
     @property
     def engine_url(self) -> str: ...
+    @property
+    def hostname(self) -> str: ...
     def info(self) -> pb.SwarmInfoResponse: ...
+    def control(self, options: CallOptions = CallOptions()) -> ControlInterface: ...
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse: ...
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse: ...
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse: ...
@@ -67,6 +72,10 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         request.name = (await _socket_user(context)).name
         return await _respond(node, node.open_dashboard, request, context)
 
+    async def problems(_request: pb.ListProblemsRequest, context: _Context) -> pb.ListProblemsResponse:
+        async with reporting_errors(context):
+            return await list_problems(node, options_of(context))
+
     config_networks = ConfigNetworks(lambda: node.engine_url)
     answers: dict[str, Callable[[Any], Awaitable[object]]] = {
         "Init": node.init,
@@ -79,7 +88,9 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         "RemoveConfigNetwork": config_networks.remove,
     }
     unary = {rpc: functools.partial(_respond, node, response) for rpc, response in answers.items()}
-    servicer = SimpleNamespace(Info=info, Backup=backup, OpenDashboard=open_dashboard, **unary)
+    servicer = SimpleNamespace(
+        Info=info, Backup=backup, OpenDashboard=open_dashboard, ListProblems=problems, **unary
+    )
     return cast(control_pb2_grpc.LocalSwarmServicer, servicer)
 
 

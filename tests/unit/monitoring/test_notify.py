@@ -7,6 +7,7 @@ import json
 import ssl
 from collections import deque
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -48,6 +49,48 @@ def test_a_problem_is_posted_when_it_begins_gets_critical_and_ends() -> None:
 
     assert posts == [(10, WARNING), (60, CRITICAL), (134, "resolved")]
     assert stored == []
+
+
+def test_a_new_cause_is_posted_while_an_older_one_is_open() -> None:
+    paused = replace(SLOW, title="The update of web is paused", cause_id="paused")
+
+    posts, (stored,) = posts_of(lambda now: [SLOW if now < 60 else paused], 200, new_leader_every=45)
+
+    assert (posts, stored.title) == ([(10, WARNING), (70, WARNING)], paused.title)
+
+
+def test_causes_that_take_turns_are_posted_once_each_and_brief_ones_never() -> None:
+    def problems_at(now):
+        return [replace(SLOW, cause_id=str(now) if now % 60 == 59 else str(now // 30 % 2))]
+
+    assert posts_of(problems_at, 1000)[0] == [(10, WARNING), (40, WARNING)]
+
+
+def test_what_an_older_leader_has_posted_is_not_repeated() -> None:
+    stored = [pb.NotifiedProblem(kind=SLOW.kind, id=SLOW.id, severity=WARNING, title=SLOW.title)]
+    watching = Tracker()
+
+    for now in range(30):
+        stored = watching.updated(stored, [SLOW], now)
+
+    assert not stored[0].is_pending
+
+
+def test_a_problem_that_becomes_a_consequence_is_not_called_resolved() -> None:
+    node = Problem(CRITICAL, "node", "one", "Node one is down", "Silent.", consequences=(DOWN,))
+
+    posts, (_, stored) = posts_of(lambda now: [DOWN if now < 30 else node], 200)
+
+    assert posts == [(10, CRITICAL), (40, CRITICAL)]
+    assert stored.reason == "Silent.\nAs a result: web does not run"
+
+
+def test_a_service_that_a_known_cause_takes_down_later_is_news() -> None:
+    node = Problem(CRITICAL, "node", "one", "Node one is down")
+
+    posts, stored = posts_of(lambda now: [replace(node, consequences=(DOWN,) * (now >= 60))], 200)
+
+    assert (posts, len(stored)) == ([(10, CRITICAL), (70, CRITICAL)], 1)
 
 
 def test_a_moments_problem_is_not_posted() -> None:

@@ -12,18 +12,20 @@ from swarmlet.monitoring.problems.detection import (
     CRITICAL,
     WARNING,
     health_of,
-    manager_problems,
     node_problem,
     port_problem,
     service_problem,
 )
 from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.jobs import job_problem
+from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.rows import node_row, service_row, task_row
 from swarmlet.monitoring.view_model import NO_STANDING
 from tests.builders import NOW, a_job, a_node, a_service, a_task
 
 NOW_SECONDS = NOW.timestamp()
+LATE = "A task has not started within 30 s, and reports no error."
+ENDED = "A task is missing, and none has been created in its place."
 
 
 def a_row(service: pb.Service, state: str, *, error: str = "", ago: float = 1, **more: Any) -> dict[str, Any]:
@@ -108,7 +110,7 @@ def test_a_server_is_missed_although_it_has_ended_with_success():
 
     for service in (server, restarted):
         service.updated_at.FromSeconds(1)
-        assert judged(service, a_success(service)) == (CRITICAL, "migrate does not run", "")
+        assert judged(service, a_success(service)) == (CRITICAL, "migrate does not run", ENDED)
 
 
 def test_a_service_fails_since_the_first_of_its_failures_in_a_row():
@@ -140,7 +142,7 @@ def test_a_command_that_a_restart_delay_repeats_is_missed_only_after_its_time(ag
 
     found = judged(service, a_nightly_run(service, ago=ago), a_row(service, state, ago=ago))
 
-    assert found == ((CRITICAL, "dump does not run", "") if is_missed else None)
+    assert found == ((CRITICAL, "dump does not run", LATE) if is_missed else None)
 
 
 def test_a_repeated_command_whose_last_run_has_failed_is_a_problem():
@@ -159,13 +161,13 @@ def test_a_server_that_has_ended_is_missed_whatever_its_restart_delay(kind):
 
     found = judged(service, a_nightly_run(service, ago=60), a_row(service, "ready", ago=60))
 
-    assert found == (CRITICAL, "web does not run", "")
+    assert found == (CRITICAL, "web does not run", LATE)
 
 
 def test_a_task_that_starts_for_long_is_missed() -> None:
     service = a_service("web")
 
-    assert judged(service, a_row(service, "pending", ago=31)) == (CRITICAL, "web does not run", "")
+    assert judged(service, a_row(service, "pending", ago=31)) == (CRITICAL, "web does not run", LATE)
 
 
 def test_a_service_that_was_just_scaled_is_given_time_to_get_its_tasks() -> None:
@@ -174,7 +176,7 @@ def test_a_service_that_was_just_scaled_is_given_time_to_get_its_tasks() -> None
     assert judged(service, a_row(service, "running", ago=600)) is None
 
     service.updated_at.FromDatetime(NOW - timedelta(seconds=31))
-    assert judged(service, a_row(service, "running", ago=600)) == (WARNING, "web has 1 of 2 running", "")
+    assert judged(service, a_row(service, "running", ago=600)) == (WARNING, "web has 1 of 2 running", ENDED)
 
 
 def test_a_failure_of_long_ago_is_not_why_a_task_starts_now() -> None:
@@ -188,7 +190,7 @@ def test_a_failure_of_long_ago_is_not_why_a_task_starts_now() -> None:
     # As when the node of the other one is drained.
     assert judged(service, *before, a_row(service, "preparing", slot=2)) is None
     slow = a_row(service, "preparing", slot=2, ago=31)
-    assert judged(service, *before, slow) == (WARNING, "web has 1 of 2 running", "")
+    assert judged(service, *before, slow) == (WARNING, "web has 1 of 2 running", LATE)
 
     service.updated_at.FromDatetime(NOW - timedelta(seconds=1))
     assert judged(service, *before) is None
@@ -260,7 +262,7 @@ def standing_of(count, lost):
 
 @pytest.mark.parametrize(("count", "lost"), [(3, 1), (4, 1), (5, 2)])
 def test_lost_managers_that_leave_no_margin_are_one_problem_with_the_way_out(count, lost):
-    (found,) = manager_problems(standing_of(count, lost), {"0": "node1"}, {"0", "1"})
+    (found,) = manager_problems(standing_of(count, lost), {"0": "node1"})
 
     assert found.title == "The swarm cannot lose another manager"
     assert found.reason.startswith(f"{lost} of {count} managers") and "node1" in found.reason
@@ -268,16 +270,16 @@ def test_lost_managers_that_leave_no_margin_are_one_problem_with_the_way_out(cou
 
 
 def test_a_lost_manager_that_leaves_a_margin_is_named_once():
-    (found,) = manager_problems(standing_of(5, 1), {}, ())
+    (found,) = manager_problems(standing_of(5, 1), {})
 
     assert found.reason == "1 more can be lost before nothing can be changed."
-    assert not [*manager_problems(standing_of(5, 1), {}, {"0"}), *manager_problems(standing_of(3, 0), {}, ())]
+    assert not list(manager_problems(standing_of(3, 0), {}))
 
 
 def test_without_a_majority_the_way_out_comes_first() -> None:
     standing = {**NO_STANDING, "warnings": ["2 of 3 managers are unreachable; bring one back"], "lost": 5}
 
-    (found,) = manager_problems(standing, {}, ())
+    (found,) = manager_problems(standing, {})
 
     assert (found.severity, found.reason) == (CRITICAL, "2 of 3 managers are unreachable; bring one back")
 
@@ -306,17 +308,16 @@ def an_unplaced_row(service: pb.Service) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("state", [pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_UPDATING])
-def test_a_service_whose_node_is_down_waits_for_it_and_is_not_to_be_rolled_back(
+def test_a_service_whose_node_is_down_is_not_to_be_rolled_back(
     state: pb.UpdateState.ValueType,
 ) -> None:
     service = an_updated_service(state)
-    row, nodes = service_row(service), {"one": node_row(a_node("manager1", state=pb.NODE_STATE_DOWN))}
+    row = service_row(service)
     tasks = [a_row(service, "running", desired="shutdown", ago=125), an_unplaced_row(service)]
 
-    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS, nodes)
+    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
 
     assert found is not None and not found.facts["undo"]
-    assert found.reason.startswith("It waits for manager1 to come back")
 
 
 @pytest.mark.parametrize(
@@ -349,7 +350,7 @@ def test_an_update_whose_tasks_never_found_a_node_is_blamed() -> None:
 
 
 def test_paused_schedules_are_a_problem() -> None:
-    (found,) = manager_problems({**NO_STANDING, "leader": "1", "schedulesPaused": True}, {}, ())
+    (found,) = manager_problems({**NO_STANDING, "leader": "1", "schedulesPaused": True}, {})
 
     assert found.title == "Schedules are paused" and "swarm resume" in found.reason
 

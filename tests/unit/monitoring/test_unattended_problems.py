@@ -6,6 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import begin_run, note_skipped
+from swarmlet.monitoring.problems.detection import LATE_REASON
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_job, a_service, a_task
@@ -141,4 +142,6 @@ def test_a_task_that_waits_for_the_move_of_its_volume_is_late_only_after_the_mov
     )
     claim.updated_at.FromDatetime(NOW)
     assert problems_of(service, task, claim) == []
-    assert problems_of(service, task, claim, at=NOW + timedelta(minutes=1)) == [("db does not run", "")]
+    assert problems_of(service, task, claim, at=NOW + timedelta(minutes=1)) == [
+        ("db does not run", LATE_REASON)
+    ]

@@ -1,0 +1,114 @@
+"""One cause makes one entry: the problems that a node's fault explains are listed inside its problem. Pure.
+
+A problem is folded only if the faults of nodes explain all of it. A service that would lack a task anyway
+keeps its own entry, because mending the node would not be its remedy.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from swarmlet.monitoring.problems.detection import (
+    CRITICAL,
+    FAILED,
+    FAILURE_SECONDS,
+    Evidence,
+    Fault,
+    Problem,
+    is_wanted,
+    slot_of,
+    sorted_problems,
+)
+from swarmlet.monitoring.rows import Row
+
+Holders = Mapping[str, Collection[str]]
+"""The ids of the nodes with a claim, by the name of the volume or path."""
+
+_Suspect = tuple[str, Fault]
+"""A node's id, which is empty if no node can be the cause, and the faults that would make it the cause."""
+
+
+def folded(problems: Collection[Problem]) -> list[Problem]:
+    """Returns the list as users see it: sorted, and with each consequence inside its causes."""
+    blaming: defaultdict[str, list[Problem]] = defaultdict(list)
+    for problem in problems:
+        for node_id in problem.blames:
+            blaming[node_id].append(problem)
+    consequences: defaultdict[tuple[str, str], list[Problem]] = defaultdict(list)
+    listed = []
+    for problem in problems:
+        causes = [
+            next((each for each in blaming.get(node_id, ()) if each.blames[node_id] & faults), None)
+            for node_id, faults in problem.follows.items()
+        ]
+        if problem.blames or not causes or None in causes:
+            listed.append(problem)
+            continue
+        for key in {(cause.kind, cause.id) for cause in causes if cause is not None}:
+            consequences[key].append(_as_consequence(problem))
+    return sorted_problems(_with(each, consequences.get((each.kind, each.id), ())) for each in listed)
+
+
+def _as_consequence(problem: Problem) -> Problem:
+    """Takes the problem's own remedies away, such as a rollback: that of its cause is the one to follow."""
+    facts = {**problem.facts, "undo": False} if problem.facts else {}
+    return replace(problem, advice=problem.advice_as_consequence, facts=facts)
+
+
+def _with(cause: Problem, consequences: Collection[Problem]) -> Problem:
+    if not consequences:
+        return cause
+    is_critical = any(each.severity == CRITICAL for each in consequences)
+    severity = CRITICAL if is_critical else cause.severity
+    return replace(cause, severity=severity, consequences=tuple(sorted_problems(consequences)))
+
+
+def claim_holders(claims: Iterable[Row]) -> Holders:
+    holders: defaultdict[str, set[str]] = defaultdict(set)
+    for claim in claims:
+        if not claim["released"]:
+            holders[claim["name"]].add(claim["node"])
+    return holders
+
+
+def with_suspects(
+    problem: Problem, service: Row, tasks: Collection[Row], holders: Holders, now: float
+) -> Problem:
+    """Adds to the problem of a service or job the nodes whose faults would explain it."""
+    if problem.evidence is None:
+        return problem
+    tasks = sorted((task for task in tasks if "oneOff" not in task), key=lambda task: task["created"])
+    failed = [task for task in tasks if task["state"] in FAILED and task.get("version") == service["version"]]
+    suspects = list(_of_missing_tasks(tasks, holders))
+    if problem.evidence is Evidence.FAILED:
+        # It outlasts the tasks that are missing now. A node that is down has made no task fail.
+        suspects += [(task.get("node", ""), Fault.DISK) for task in failed] or [("", Fault.DISK)]
+    elif not any(Fault.DOWN in faults for _, faults in suspects):
+        recent = (task for task in failed if now - task["since"] < FAILURE_SECONDS)
+        suspects += [(task.get("node", ""), Fault.DISK) for task in recent]
+    follows: dict[str, Fault] = {}
+    for node_id, faults in suspects:
+        follows[node_id] = follows.get(node_id, faults) & faults
+    return replace(problem, follows=follows)
+
+
+def _of_missing_tasks(tasks: Iterable[Row], holders: Holders) -> Iterator[_Suspect]:
+    """Yields a suspect for each task that should run and does not. `tasks` are sorted, the oldest first."""
+    last_node: dict[object, str] = {}
+    for task in tasks:
+        if "node" in task:
+            last_node[slot_of(task)] = task["node"]
+        if not is_wanted(task) or task["state"] in ("running", "complete"):
+            continue
+        if "node" in task:
+            yield task["node"], Fault.DISK
+            continue
+        node_id = last_node.get(slot_of(task), "")
+        if task.get("waitsFor") == "volume":
+            names = (*task.get("volumes", ()), *task.get("paths", ()))
+            claimed = {holder for name in names for holder in holders.get(name, ())}
+            # Where replicas have a claim each, the slot's is on the node that it last ran on.
+            node_id = claimed.pop() if len(claimed) == 1 else node_id
+        yield node_id, Fault.DOWN | Fault.DISK

@@ -1,0 +1,49 @@
+"""Problems of the group of managers: no leader, or managers that are missing. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from swarmlet.api.wire import SCHEDULES_PAUSED
+from swarmlet.control.quorum_errors import NO_LEADER
+from swarmlet.monitoring.problems.detection import CRITICAL, REPLACE_ADVICE, WARNING, Fault, Problem
+from swarmlet.monitoring.rows import Row
+
+
+def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Problem]:
+    """Yields the problems of the group of managers. `names` has those of the swarm's nodes, by id."""
+    managers = standing["managers"]
+    if not standing["leader"]:
+        yield Problem(
+            CRITICAL,
+            "majority",
+            "majority",
+            "The managers have no majority: nothing can be changed",
+            "\n".join(text.removeprefix(NO_LEADER).strip() or text for text in standing["warnings"]),
+            standing["lost"],
+            advice="Bring the managers back into contact. Services keep running on the nodes that are up.",
+        )
+        return
+    if standing.get("schedulesPaused"):
+        advice = "Resume them once this swarm has taken the place of the original."
+        yield Problem(WARNING, "manager", "schedules", "Schedules are paused", SCHEDULES_PAUSED, 0, advice)
+    lost = [manager["id"] for manager in managers if not manager["reachable"]]
+    spare = (len(managers) - 1) // 2 - len(lost)
+    advice = f"Check the network between the managers. If one is gone for good, {REPLACE_ADVICE}."
+    if lost and spare <= 0:
+        listed = ", ".join(sorted(names.get(node_id, node_id) for node_id in lost))
+        yield Problem(
+            WARNING,
+            "manager",
+            "margin",
+            "The swarm cannot lose another manager",
+            f"{len(lost)} of {len(managers)} managers cannot be reached: {listed}. "
+            "If one more is lost, nothing can be changed until it is back.",
+            advice=advice,
+            follows=dict.fromkeys(lost, Fault.DOWN),
+        )
+        return
+    for node_id in lost:
+        title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
+        more = f"{spare} more can be lost before nothing can be changed."
+        yield Problem(WARNING, "manager", node_id, title, more, advice=advice, follows={node_id: Fault.DOWN})

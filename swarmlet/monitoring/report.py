@@ -1,0 +1,62 @@
+"""The list of problems at one moment, as `swarmlet status` prints it. The dashboard's code finds them."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing
+from typing import TYPE_CHECKING
+
+from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
+from swarmlet.control.interface import CallOptions
+from swarmlet.monitoring.feed import EVERYTHING, apply_in_slices
+from swarmlet.monitoring.problems.detection import Problem
+from swarmlet.monitoring.standing import STALE, standing_of
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+
+if TYPE_CHECKING:
+    from swarmlet.control.frontend import Node
+
+
+async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
+    """Judges the present state, or the last known one if there is no leader, which is then the first problem.
+
+    Raises Unavailable if there is a leader, but this manager cannot confirm its state with it.
+    """
+    is_current = not options.may_be_stale
+    try:
+        view_model = await _read(node, options)
+    except Unavailable:
+        if node.info().leader_id:
+            raise
+        view_model, is_current = await _read(node, STALE), False
+    view_model.set_quorum_status(await standing_of(node, NO_STANDING))
+    view_model.changes(time.time(), is_complete=True)
+    return pb.ListProblemsResponse(
+        problems=map(_message, view_model.problems), is_current=is_current, **view_model.totals()._asdict()
+    )
+
+
+async def _read(node: Node, options: CallOptions) -> ViewModel:
+    view_model = ViewModel()
+    async with aclosing(node.control(options).watch(EVERYTHING)) as responses:
+        async for response in responses:
+            await apply_in_slices(view_model, response)
+            if not response.continues:
+                break
+    return view_model
+
+
+def _message(problem: Problem) -> pb.ListedProblem:
+    message = pb.ListedProblem(
+        kind=problem.kind,
+        id=problem.id,
+        severity=problem.severity,
+        title=problem.title,
+        reason=problem.reason,
+        advice=problem.advice,
+        consequences=map(_message, problem.consequences),
+    )
+    if problem.since:
+        message.since.FromSeconds(int(problem.since))
+    return message

@@ -1,0 +1,19 @@
+"""Answers `swarmlet status` on the local socket, without loading a manager's code on any other node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swarmlet.api import pb
+from swarmlet.control.interface import CallOptions
+
+if TYPE_CHECKING:
+    from swarmlet.control.frontend import Node
+
+
+async def list_problems(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
+    """Returns the swarm's problems. A node that is no manager refuses, as it does every other read."""
+    await node.control(CallOptions(may_be_stale=True)).list_networks(pb.ListNetworksRequest())
+    from swarmlet.monitoring.report import report
+
+    return await report(node, options)

@@ -1,0 +1,126 @@
+"""One cause makes one entry, and nothing is blamed on a node that is not its fault."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.monitoring.problems import detection
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Fault, Problem
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node, a_service, a_task
+
+LATER = NOW + timedelta(seconds=60)
+DOWN, UP = a_node("down", state=pb.NODE_STATE_DOWN), a_node("up")
+
+
+def listed(*objects, lost_managers=()):
+    managers = [{"id": each, "reachable": each not in lost_managers} for each in (DOWN.id, UP.id, "third")]
+    view_model = ViewModel({**NO_STANDING, "leader": UP.id, "managers": managers})
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (DOWN, UP, *objects))
+    view_model.changes(LATER.timestamp(), is_complete=True)
+    return view_model.problems
+
+
+def titles(problems):
+    return {problem.title: [each.title for each in problem.consequences] for problem in problems}
+
+
+def of(service, task, *, seconds, error="", waits_for=""):
+    task.spec_version.CopyFrom(service.spec_version)
+    task.created_at.FromDatetime(NOW + timedelta(seconds=seconds))
+    task.status.timestamp.CopyFrom(task.created_at)
+    task.status.err, task.status.pending_reason = error, waits_for
+    return task
+
+
+def ended(service, node, state=pb.TASK_STATE_RUNNING, *, slot=1, error="node down: heartbeat failure"):
+    task = a_task(service, slot, state, desired=pb.TASK_STATE_SHUTDOWN, node_id=node.id)
+    return of(service, task, seconds=1, error=error)
+
+
+def pending(service, *, slot=1, error="no suitable node", waits_for="constraints"):
+    task = a_task(service, slot, pb.TASK_STATE_PENDING)
+    return of(service, task, seconds=2, error=error, waits_for=waits_for)
+
+
+def a_pinned_database():
+    service = a_service("db")
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
+    )
+    claim = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id=DOWN.id))
+    return service, claim, pending(service, error="waits for down, which has its volume", waits_for="volume")
+
+
+def paused(service):
+    service.update_status.state = pb.UPDATE_STATE_PAUSED
+    service.previous_spec.task_template.container_spec.image = "before"
+    return service
+
+
+def test_a_dead_manager_with_a_database_and_a_replica_is_one_entry():
+    web = a_service("web")
+
+    (found,) = listed(*a_pinned_database(), web, ended(web, DOWN), pending(web), lost_managers=[DOWN.id])
+
+    assert titles([found]) == {
+        "Node down is down": ["db does not run", "web does not run", "The swarm cannot lose another manager"]
+    }
+    assert '"swarmlet node rm --uninstall down"' in found.advice
+
+
+def test_a_pinned_service_is_not_said_to_wait_for_another_node():
+    service, claim, waiting = a_pinned_database()
+
+    (found,) = listed(service, claim, ended(service, DOWN), waiting)
+
+    (database,) = found.consequences
+    assert database.reason == "waits for down, which has its volume"
+    assert "volume restore" in database.advice
+
+
+def test_a_service_that_would_lack_a_task_anyway_keeps_its_entry():
+    web = a_service("web", replicas=2)
+
+    found = listed(web, ended(web, DOWN), pending(web), pending(web, slot=2))
+
+    assert titles(found) == {"Node down is down": [], "web does not run": []}
+
+
+def test_an_update_that_failed_on_a_node_is_not_explained_by_its_later_death():
+    web = paused(a_service("web"))
+
+    found = listed(web, ended(web, DOWN, pb.TASK_STATE_FAILED, error="exit 1"), pending(web))
+
+    assert titles(found) == {"Node down is down": [], "The update of web is paused, 0 of 1 running": []}
+
+
+def test_a_manager_that_is_up_but_cut_off_is_not_explained_by_another_node():
+    assert len(listed(lost_managers=[UP.id])) == 2
+
+
+@pytest.fixture
+def broken_disk(monkeypatch):
+    disk = Problem(WARNING, "disk", UP.id, "The disk of up is read-only", blames={UP.id: Fault.DISK})
+    monkeypatch.setattr(detection, "disk_problem", lambda node: disk if node["id"] == UP.id else None)
+
+
+def test_tasks_that_fail_on_a_broken_disk_make_it_critical_and_get_no_rollback(broken_disk):
+    web = paused(a_service("web"))
+
+    found = listed(web, ended(web, UP, pb.TASK_STATE_REJECTED, error="read-only file system"))
+
+    (disk,) = (each for each in found if each.kind != "node")
+    (update,) = disk.consequences
+    assert (disk.severity, update.advice, update.facts["undo"]) == (CRITICAL, "", False)
+
+
+def test_tasks_that_also_fail_elsewhere_are_not_explained_by_a_disk(broken_disk):
+    web = paused(a_service("web", replicas=2))
+    failed = [ended(web, node, pb.TASK_STATE_FAILED, slot=slot) for slot, node in enumerate((UP, DOWN), 1)]
+
+    assert not any(each.consequences for each in listed(web, *failed))
