@@ -75,7 +75,7 @@ class Agent:
         tls_info: Callable[[], pb.TLSInfo] = pb.TLSInfo,
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
-        probe_nodes: Probe | None = None,
+        probe_paths: Probe | None = None,
         is_reboot_required: Callable[[], bool] = lambda: False,
         certificate_expiry: Callable[[], datetime] | None = None,
     ) -> None:
@@ -85,7 +85,7 @@ class Agent:
         what to report of the node's certificate, `standalone_containers` the containers on the cluster's
         networks that do not belong to a task; `describe_network` adds the rest of the network's part to a
         description. Call `describe_again` when any of them changes. Without `tables` the endpoint table is
-        not saved, and without `probe_nodes` only the leader takes tasks out of it. The caller closes
+        not saved, and without `probe_paths` only the leader takes tasks out of it. The caller closes
         `runtime`, `link` and `network`.
         """
         self._node_id = node_id
@@ -124,7 +124,7 @@ class Agent:
         self._assigned: EndpointTable | None = None
         """The newest table from a leader."""
         self._reachability = Reachability(node_id)
-        self._probe_nodes = probe_nodes
+        self._probe_paths = probe_paths
         self._table_changed = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
         self._period_seconds = 0.0
@@ -148,9 +148,12 @@ class Agent:
         try:
             await self._start_worker()
             background.begin(self._history.run())
-            if self._probe_nodes is not None:
+            if self._probe_paths is not None:
                 probing = self._reachability.run(
-                    self._probe_nodes, lambda: self.cut_off_seconds, self._reroute
+                    self._probe_paths,
+                    is_cut_off=lambda: not self.is_connected,
+                    reroute=self._reroute,
+                    report=self.describe_again,
                 )
                 background.begin(probing)
             await self._keep_session()
@@ -470,6 +473,8 @@ class Agent:
             del description.guests[:]
             description.guests.extend(await self._guests())
         self._describe_network(description)
+        del description.broken_paths[:]
+        description.broken_paths.extend(self._reachability.broken_paths)
         description.reboot_required = self._is_reboot_required()
         description.swarmlet_version = __version__
         description.feature_level = FEATURE_LEVEL

@@ -23,7 +23,6 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER, ENGINE_IPAM_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
-from swarmlet.network.diagnostics.probes import ECHO_BYTES_MIN, echo, echo_socket
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
@@ -34,12 +33,14 @@ from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
+from swarmlet.network.overlay.path_probes import PathProbes, Source
 from swarmlet.network.plugin.address_book import AddressBook
 from swarmlet.network.plugin.driver import OverlayDriver
 from swarmlet.network.plugin.ipam import install_spec, remove_spec
 from swarmlet.network.plugin.server import DIRECTORY, IPAM_DRIVER, DockerPlugin
 from swarmlet.network.proxy.port_probes import merge_after_repair, needs_another_probe
 from swarmlet.network.proxy.server import PortProxy
+from swarmlet.network.reachability import NodePath
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
 from swarmlet.network.table import EndpointTable
@@ -145,6 +146,7 @@ class KernelDataplane:
         self.has_ipam = False
         """Whether the engine's networks may use the IPAM driver."""
         self._background = TaskSet()
+        self._path_probes = PathProbes()
         self.repaired = self._reconciler.repaired
         """What other programs had changed in the kernel since the start, by kind: the kinds of
         `network.overlay_spec.Repairs` and `Sandbox.sync`, `interface` and `published_port`."""
@@ -287,24 +289,20 @@ class KernelDataplane:
         report.MergeFrom(ports)
         return report
 
-    async def ping(self, table: EndpointTable, node_ids: Sequence[str]) -> dict[str, bool]:
-        """Returns whether each node answers on the ingress network, for those that it can be asked there.
-
-        That is the way which traffic takes, so no firewall needs another rule. Raises OSError.
-        """
-        namespace = self._ports.namespace
-        if namespace is None:
+    async def probe_paths(self, paths: Sequence[NodePath]) -> dict[NodePath, bool]:
+        """Returns whether each path answers, for those that an overlay leads over. Raises OSError."""
+        table = self._reconciler.in_overlays
+        if table is None:
             return {}
-        requests = {
-            node_id: (place.address.ip, ECHO_BYTES_MIN)
-            for node_id in node_ids
-            if (place := own_attachment(table, node_id)) is not None
-        }
-        with await namespace.run(echo_socket) as sock:
-            responses = await echo(sock, list(requests.values()), self._rng)
-        return {
-            n: each in responses.answered for n, each in requests.items() if each not in responses.refused
-        }
+        sources: dict[str, Source] = {}
+        place, namespace = own_attachment(table, self._node_id), self._ports.namespace
+        if place is not None and namespace is not None:
+            sources[place.network_id] = Source(namespace.run, place.address.ip)
+        # The oldest first: the other nodes may not know the way back to a new container yet.
+        for sandbox in self._sandboxes.opened():
+            for network_id, address in sandbox.callers.items():
+                sources.setdefault(network_id, Source(sandbox.run, address))
+        return await self._path_probes.probe(table, sources, paths)
 
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""

@@ -21,7 +21,7 @@ from swarmlet.network.overlay_spec import (
     OverlaySpec,
     mac_of,
 )
-from swarmlet.network.table import EndpointTable, ServiceReader
+from swarmlet.network.table import KEEPS_CONNECTIONS, EndpointTable, ServiceReader
 from swarmlet.network.traffic import AtAddress
 from swarmlet.network.virtual_services import Address, VirtualService
 from swarmlet.rules.port_targets import routed_ports, targets_in_task
@@ -226,7 +226,8 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         network = reported.get(network_id, pb.ServiceNetwork())
         here = tasks[network_id]
         active = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_ACTIVE]
-        draining = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_DRAINING]
+        draining = [task for task in here if task.endpoint.state in KEEPS_CONNECTIONS]
+        unreachable = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_UNREACHABLE]
         texts = (network.virtual_ip, "" if without_ipv6 else network.virtual_ip6)
         virtual_ips = tuple(ipaddress.ip_interface(text).ip for text in texts if text)
         yield _OnNetwork(
@@ -243,6 +244,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
                 virtual_ips=virtual_ips,
                 tasks=tuple(_named(service, task) for task in active),
                 starting=tuple(_named(service, task) for task in here if task.endpoint.has_begun),
+                unreachable=tuple(_named(service, task) for task in unreachable),
                 stack=service.stack,
                 members=tuple(address for task in here for address in task.addresses),
             ),

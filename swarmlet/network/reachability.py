@@ -1,8 +1,12 @@
-"""Keeps traffic away from nodes that do not answer, while no leader can mark them as down.
+"""Keeps this node's requests away from nodes that it cannot reach.
 
-A node without a session probes the nodes that have tasks in its endpoint table. The tasks of those that do
-not answer are marked as unreachable in the table, which routers, balancers, names and the proxy all follow.
-Probes are answered by the other node's kernel, so a node counts as reachable while only its daemon is down.
+A broken path is a matter between two nodes, so the sender decides, and needs no leader. It probes the other
+nodes all the time. The tasks behind a path that stays silent are marked as unreachable in the endpoint table,
+which routers, balancers, names and the proxy all follow. Probes are answered by the other node's kernel, so a
+node counts as reachable while only its daemon is down.
+
+The model is Envoy's outlier detection: a path that keeps failing is ejected for longer each time, and a
+service whose tasks are all unreachable keeps them.
 """
 
 from __future__ import annotations
@@ -10,108 +14,267 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
 import structlog
 
-from swarmlet.api import pb
-from swarmlet.network.table import EndpointTable, ServiceReader
+from swarmlet.api import networks, pb
+from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
+from swarmlet.util.task_set import TaskSet
 
-CUT_OFF_SECONDS_MIN: Final = 1.0
-"""Without a session, before probing begins. Most elections are over by then."""
-PAUSE_SECONDS: Final = 0.5
-"""Between two rounds of probes."""
-PROBES_MAX: Final = 128
-"""In one round. Each takes a socket or an entry of the kernel's neighbour table."""
-_SERVING: Final = (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_UNREACHABLE)
-
-Probe = Callable[[EndpointTable, Sequence[str]], Awaitable[Collection[str]]]
-"""Returns those of the given nodes that do not answer, without any that it has no way to probe."""
+ROUND_SECONDS: Final = 0.5
+"""From the start of one round of probes to that of the next. A round with a silent path lasts longer."""
+ROUNDS_MAX: Final = 5
+"""At the same time."""
+PROBES_MAX: Final = 48
+"""In one round, of paths with tasks behind them. Larger swarms are probed in turns."""
+IDLE_PROBES_MAX: Final = 8
+"""The same for nodes without tasks, so that a broken path is known before a task is placed there."""
+PROBATION_SECONDS: Final = (0.0, 8.0, 16.0, 32.0, 64.0, 120.0)
+"""How long a path must answer before it is used again, after its first ejection and each further one."""
+FORGET_SECONDS: Final = 300.0
+"""After this long without a failure, the next ejection of a path counts as its first."""
+REPORT_SECONDS: Final = 10.0
+"""How long a path must have been failing before the managers are told."""
+REPORTS_MAX: Final = 64
 
 log = structlog.get_logger(__name__)
 
 
+class NodePath(NamedTuple):
+    """The way to another node. Encrypted networks have their own, since firewalls treat ESP separately."""
+
+    node_id: str
+    encrypted: bool = False
+
+
+Probe = Callable[
+    [EndpointTable, Sequence[NodePath], Collection[NodePath]], Awaitable[Mapping[NodePath, bool]]
+]
+"""Returns whether each path answers, for those that it has a way to probe. Also gets the ejected paths.
+
+It gives up on a path only after so many attempts that a lossy link does not explain the silence.
+"""
+
+
+@dataclass
+class _Failures:
+    """What is known of a path that has failed lately. Times are the loop's, from when a probe began."""
+
+    ejections: int
+    failing_since: float
+    failed_at: float
+    answers_since: float | None = None
+    is_ejected: bool = True
+    is_reported: bool = False
+
+    @property
+    def probation_seconds(self) -> float:
+        return PROBATION_SECONDS[min(self.ejections, len(PROBATION_SECONDS)) - 1]
+
+    def fail(self, now: float) -> None:
+        if self.answers_since is not None and now < self.answers_since:
+            # A later probe has overtaken this one.
+            return
+        if not self.is_ejected:
+            self.ejections += 1
+            self.is_ejected, self.failing_since = True, now
+        self.failed_at, self.answers_since = now, None
+        self.is_reported |= now - self.failing_since >= REPORT_SECONDS
+
+    def answer(self, now: float) -> None:
+        if self.answers_since is None:
+            self.answers_since = now
+        if now - self.answers_since >= self.probation_seconds:
+            self.is_ejected = self.is_reported = False
+
+    def suspend(self, now: float) -> None:
+        """Drops the verdict on a path that is not probed, as to a node that is Down. A probation stays."""
+        self.is_ejected &= self.probation_seconds > 0
+        self.failing_since, self.answers_since, self.is_reported = now, None, False
+
+
+class _Ejected(NamedTuple):
+    paths: frozenset[NodePath] = frozenset()
+    silent: frozenset[NodePath] = frozenset()
+    """Those of `paths` that did not answer their last probe. The others are on probation."""
+
+
 class Reachability:
-    """Has the node's newest endpoint table, and knows which of the nodes in it do not answer."""
+    """Has the node's newest endpoint table, and knows which of the paths to its nodes are broken."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
-        self._last_probed = node_id
-        """Rounds go on from here. So in a large swarm, nodes do not all probe the same ones at once."""
         self._received = EndpointTable()
-        self._peers: list[str] | None = None
-        self._marker = ServiceReader(partial(_marked, frozenset()))
-        self.unreachable: frozenset[str] = frozenset()
+        self._encrypted: Mapping[str, bool] = {}
+        """By the id of each network in the table."""
+        self._path_reader = ServiceReader(partial(_paths_to, self._encrypted))
+        self._to_tasks = _Turns(node_id, PROBES_MAX)
+        self._to_idle_nodes = _Turns(node_id, IDLE_PROBES_MAX)
+        self._listed: EndpointTable | None = None
+        """The table whose paths these two have."""
+        self._failures: dict[NodePath, _Failures] = {}
+        self._ejected = _Ejected()
+        self._marker = ServiceReader(partial(_marked, self._encrypted, self._ejected))
         self.table: EndpointTable | None = None
-        """The newest table, with the tasks of unreachable nodes marked."""
+        """The newest table, with the tasks behind ejected paths marked."""
+        self.broken_paths: Sequence[pb.BrokenPath] = []
+        """The paths that have been failing for a while, for the node's description."""
+
+    @property
+    def unreachable(self) -> frozenset[str]:
+        """The ids of the nodes whose tasks this one avoids."""
+        return frozenset(path.node_id for path in self._ejected.paths if path in self._to_tasks.paths)
 
     def update(self, table: EndpointTable) -> EndpointTable:
-        """Records the leader's table, and returns it with the tasks of unreachable nodes marked."""
-        self._received, self._peers = table, None
-        self.table = self._mark(table) if self.unreachable else table
+        """Records the leader's table, and returns it with the unreachable tasks marked."""
+        self._received = table
+        encrypted = {each.id: networks.is_encrypted(each) for each in table.networks.values()}
+        if encrypted != self._encrypted:
+            self._encrypted = encrypted
+            self._path_reader = ServiceReader(partial(_paths_to, encrypted))
+            self._marker = ServiceReader(partial(_marked, encrypted, self._ejected))
+        self.table = self._mark() if self._ejected.paths else table
         return self.table
 
     def restore(self, table: EndpointTable) -> EndpointTable:
         """As `update`, for a table that an earlier daemon saved: its marks hold until the nodes answer."""
-        self._set_unreachable(frozenset(_nodes_with(table, (pb.ENDPOINT_STATE_UNREACHABLE,))))
-        return self.update(table)
+        self.update(table)
+        now = asyncio.get_running_loop().time()
+        for service in table.services:
+            for task in service.endpoints:
+                if task.state == pb.ENDPOINT_STATE_UNREACHABLE:
+                    for path in _paths_of(self._encrypted, task):
+                        self._failures[path] = _Failures(1, now, now)
+        self._follow_failures()
+        return self.table or table
 
     async def run(
         self,
         probe: Probe,
-        cut_off_seconds: Callable[[], float],
-        changed: Callable[[EndpointTable], Awaitable[None]],
+        *,
+        is_cut_off: Callable[[], bool],
+        reroute: Callable[[EndpointTable], Awaitable[None]],
+        report: Callable[[], None],
     ) -> None:
-        """Probes until cancelled, and calls `changed` with the new table when the result differs.
+        """Probes until cancelled. Calls `reroute` if `table` changes, and `report` if `broken_paths` do."""
 
-        With a session, only unreachable nodes are probed: a new leader takes a while to mark them as down.
-        """
-        while True:
-            await asyncio.sleep(PAUSE_SECONDS)
-            is_cut_off = cut_off_seconds() >= CUT_OFF_SECONDS_MIN
-            if self.table is None or not (is_cut_off or self.unreachable):
-                continue
-            probed = self._next_round([n for n in self._peer_ids() if is_cut_off or n in self.unreachable])
+        async def one_round(table: EndpointTable, paths: Sequence[NodePath]) -> None:
+            began = asyncio.get_running_loop().time()
             try:
-                if self._record(probed, await probe(self._received, probed)):
-                    await changed(self.table)
+                answers = await probe(table, paths, self._ejected.paths)
+                self._record(paths, answers, began, is_cut_off=is_cut_off())
+                if self._follow_reports():
+                    report()
+                if self._follow_failures():
+                    await reroute(self.table or table)
             except OSError as error:
                 log.warning("cannot probe the other nodes", error=str(error))
             except Exception:
-                # A defect must not leave nodes marked for good.
+                # A defect must not end the probes.
                 log.exception("cannot follow which nodes answer")
 
-    def _record(self, probed: Collection[str], silent: Collection[str]) -> bool:
-        """Updates `table` by the result of a round. Returns whether it has changed."""
-        unreachable = self.unreachable.difference(probed).union(silent).intersection(self._peer_ids())
-        if unreachable == self.unreachable:
+        rounds = TaskSet()
+        try:
+            while True:
+                await asyncio.sleep(ROUND_SECONDS)
+                if self.table is None or len(rounds.tasks) >= ROUNDS_MAX:
+                    continue
+                self._list_paths()
+                paths = [*self._to_tasks.next(), *self._to_idle_nodes.next()]
+                if paths or self._failures:
+                    rounds.begin(one_round(self.table, paths))
+        finally:
+            await rounds.cancel()
+
+    def _list_paths(self) -> None:
+        table = self._received
+        if table is self._listed:
+            return
+        self._listed = table
+        to_tasks = set[NodePath]().union(*self._path_reader.read(table.services))
+        to_nodes = {NodePath(node.node_id) for node in table.nodes.values() if not node.is_down}
+        self._to_tasks.use(to_tasks)
+        self._to_idle_nodes.use(to_nodes - to_tasks)
+
+    def _is_listed(self, path: NodePath) -> bool:
+        return path in self._to_tasks.paths or path in self._to_idle_nodes.paths
+
+    def _record(
+        self, probed: Collection[NodePath], answers: Mapping[NodePath, bool], now: float, *, is_cut_off: bool
+    ) -> None:
+        for path, has_answered in answers.items():
+            if not self._is_listed(path):
+                # Its node has been marked as down while it was probed.
+                continue
+            if not has_answered:
+                self._failures.setdefault(path, _Failures(1, now, now)).fail(now)
+            elif path in self._failures:
+                self._failures[path].answer(now)
+        without_verdict = set(probed) - answers.keys()
+        for path, failures in list(self._failures.items()):
+            if now - failures.failed_at > FORGET_SECONDS:
+                del self._failures[path]
+            elif not self._is_listed(path):
+                failures.suspend(now)
+            elif path in without_verdict:
+                # No probe could ever end a probation.
+                failures.suspend(now)
+                failures.is_ejected = False
+            elif is_cut_off:
+                # This node may be the one that is away, which the managers know already.
+                failures.failing_since = now
+
+    def _follow_reports(self) -> bool:
+        """Updates `broken_paths`. Returns whether they have changed."""
+        reported = sorted(path for path, failures in self._failures.items() if failures.is_reported)
+        before = self.broken_paths
+        self.broken_paths = [pb.BrokenPath(**path._asdict()) for path in reported[:REPORTS_MAX]]
+        return self.broken_paths != before
+
+    def _follow_failures(self) -> bool:
+        """Updates `table`. Returns whether its marks have changed."""
+        paths = frozenset(path for path, failures in self._failures.items() if failures.is_ejected)
+        ejected = _Ejected(paths, frozenset(p for p in paths if self._failures[p].answers_since is None))
+        if ejected == self._ejected:
             return False
-        if lost := unreachable - self.unreachable:
-            log.warning("nodes do not answer, avoiding their tasks", nodes=sorted(lost))
-        if back := self.unreachable - unreachable:
-            log.info("nodes answer again, or have no tasks any more", nodes=sorted(back))
-        self._set_unreachable(unreachable)
-        self.table = self._mark(self._received)
-        return True
+        if lost := ejected.paths - self._ejected.paths:
+            log.warning("nodes do not answer, avoiding their tasks", nodes=_node_ids(lost))
+        if back := self._ejected.paths - ejected.paths:
+            log.info("nodes answer again, or are known to be down", nodes=_node_ids(back))
+        self._ejected = ejected
+        self._marker = ServiceReader(partial(_marked, self._encrypted, ejected))
+        before, self.table = self.table, self._mark()
+        return before is None or list(before.services) != self.table.services
 
-    def _peer_ids(self) -> list[str]:
-        if self._peers is None:
-            self._peers = sorted(_nodes_with(self._received, _SERVING) - {self._node_id})
-        return self._peers
+    def _mark(self) -> EndpointTable:
+        return replace(self._received, services=self._marker.read(self._received.services))
 
-    def _next_round(self, node_ids: list[str]) -> list[str]:
-        chosen = sorted(node_ids, key=lambda each: each <= self._last_probed)[:PROBES_MAX]
-        self._last_probed = chosen[-1] if chosen else self._last_probed
+
+class _Turns:
+    """Hands out paths in turns, a limited number at a time."""
+
+    def __init__(self, own_id: str, count: int) -> None:
+        self.paths: dict[NodePath, None] = {}
+        """In the order of their turns."""
+        self._own_id = own_id
+        self._count = count
+        self._last = NodePath(own_id)
+        """Turns go on from here. So in a large swarm, nodes do not all probe the same ones at once."""
+
+    def use(self, paths: Collection[NodePath]) -> None:
+        others = (path for path in paths if path.node_id != self._own_id)
+        self.paths = dict.fromkeys(sorted(others, key=lambda path: (path <= self._last, path)))
+
+    def next(self) -> list[NodePath]:
+        chosen = list(islice(self.paths, self._count))
+        for path in chosen:
+            self.paths[path] = self.paths.pop(path)
+            self._last = path
         return chosen
-
-    def _set_unreachable(self, node_ids: frozenset[str]) -> None:
-        self.unreachable = node_ids
-        self._marker = ServiceReader(partial(_marked, node_ids))
-
-    def _mark(self, table: EndpointTable) -> EndpointTable:
-        return replace(table, services=self._marker.read(table.services))
 
 
 def task_ports(table: EndpointTable, node_ids: Collection[str]) -> Mapping[str, pb.EndpointAddress]:
@@ -120,28 +283,49 @@ def task_ports(table: EndpointTable, node_ids: Collection[str]) -> Mapping[str, 
         endpoint.node_id: address
         for service in table.services
         for endpoint in service.endpoints
-        if endpoint.node_id in node_ids and endpoint.state in _SERVING
+        if endpoint.node_id in node_ids and endpoint.state in SERVING
         for address in endpoint.addresses
         if address.protocol == pb.PORT_PROTOCOL_TCP
     }
 
 
-def _nodes_with(table: EndpointTable, states: Collection[int]) -> set[str]:
-    return {task.node_id for service in table.services for task in service.endpoints if task.state in states}
+def _node_ids(paths: Collection[NodePath]) -> list[str]:
+    return sorted({path.node_id for path in paths})
 
 
-def _marked(unreachable: frozenset[str], service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
-    """Returns the service with its tasks on these nodes marked, and no others; itself if they are already.
+def _paths_of(encrypted: Mapping[str, bool], task: pb.TaskEndpoint) -> set[NodePath]:
+    """Returns the paths over which requests from this node reach the task."""
+    kinds = {encrypted[place.network_id] for place in task.networks if place.network_id in encrypted}
+    return {NodePath(task.node_id, kind) for kind in kinds or (False,)}
 
-    A service that would have no task left keeps them all: that is no worse, and the probes may be wrong.
+
+def _paths_to(encrypted: Mapping[str, bool], service: pb.ServiceEndpoints) -> set[NodePath]:
+    serving = (task for task in service.endpoints if task.state in SERVING)
+    return {path for task in serving for path in _paths_of(encrypted, task)}
+
+
+def _marked(
+    encrypted: Mapping[str, bool], ejected: _Ejected, service: pb.ServiceEndpoints
+) -> pb.ServiceEndpoints:
+    """Returns the service with its tasks behind ejected paths marked, and no others; itself if they are.
+
+    A service that would have no task left keeps those on probation. If there are none, it keeps all its
+    tasks: that is no worse, and the probes may be wrong.
     """
-    serving = {index: task for index, task in enumerate(service.endpoints) if task.state in _SERVING}
-    has_others = any(task.node_id not in unreachable for task in serving.values())
+    serving = {
+        index: _paths_of(encrypted, task)
+        for index, task in enumerate(service.endpoints)
+        if task.state in SERVING
+    }
+    used = (
+        {index for index, paths in serving.items() if paths.isdisjoint(ejected.paths)}
+        or {index for index, paths in serving.items() if paths.isdisjoint(ejected.silent)}
+        or serving.keys()
+    )
     marked = service
-    for index, task in serving.items():
-        is_left_out = has_others and task.node_id in unreachable
-        state = pb.ENDPOINT_STATE_UNREACHABLE if is_left_out else pb.ENDPOINT_STATE_ACTIVE
-        if state != task.state:
+    for index in serving:
+        state = pb.ENDPOINT_STATE_ACTIVE if index in used else pb.ENDPOINT_STATE_UNREACHABLE
+        if state != service.endpoints[index].state:
             marked = deepcopy(service) if marked is service else marked
             marked.endpoints[index].state = state
     return marked

@@ -53,6 +53,8 @@ class Reconciler:
         self.sync_seconds = Histogram()
         self.table: EndpointTable | None = None
         """The newest table."""
+        self.in_overlays: EndpointTable | None = None
+        """The newest table whose peers have been written to the overlays, as far as the kernel took them."""
         self.networks: set[str] = set()
         """Ids of the networks whose overlays are in the kernel."""
         self.error = ""
@@ -109,6 +111,7 @@ class Reconciler:
                 await self._sync_overlays(specs, desired.encryption_keys(), verify=verify)
             except (SwarmletError, OSError) as error:
                 failures.append(error)
+            self.in_overlays = table
             (ports,), containers = await asyncio.gather(
                 asyncio.gather(self._ports.sync(table, verify=verify), return_exceptions=True),
                 self._sync_containers(desired.names, {spec.network_id for spec in specs}, verify=verify),
@@ -146,7 +149,7 @@ class Reconciler:
     async def clear(self) -> None:
         """Takes everything out of the kernel."""
         async with self._syncing:
-            self.table = self._taken_up = self._sandboxes.intended = None
+            self.table = self.in_overlays = self._taken_up = self._sandboxes.intended = None
             self.networks.clear()
             for joined in self._attachments.all():
                 await self._sandboxes.exit(joined)

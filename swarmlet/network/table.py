@@ -11,6 +11,11 @@ from swarmlet.rules.port_targets import ipv6_address
 
 T = TypeVar("T")
 
+SERVING = (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_UNREACHABLE)
+"""The states of the tasks that the leader wants requests to go to."""
+KEEPS_CONNECTIONS = (pb.ENDPOINT_STATE_DRAINING, pb.ENDPOINT_STATE_UNREACHABLE)
+"""The states of the tasks that get no new connections, and keep those that they have."""
+
 
 @dataclass(frozen=True)
 class EndpointTable:

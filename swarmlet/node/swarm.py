@@ -147,7 +147,7 @@ class SwarmNode:
             certificate_expiry=lambda: self.identity.not_after,
             standalone_containers=self.network.guests,
             describe_network=self.network.describe,
-            probe_nodes=self.network.silent_nodes,
+            probe_paths=self.network.probe_paths,
             is_reboot_required=Path("/run/reboot-required").exists,
             now=now,
             rng=rng,

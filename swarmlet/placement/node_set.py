@@ -19,6 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
 from swarmlet.placement.generic import ResourcePool, wanted_by
 from swarmlet.rules.departure import restart_grace_seconds, takes_tasks
+from swarmlet.store.broken_paths import unreachable_nodes
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)
@@ -58,6 +59,8 @@ class NodeInfo:
         self.node = node
         self.id = node.id
         self.is_nearly_full = node.description.disk.nearly_full
+        self.is_unreachable = False
+        """Whether the other nodes cannot reach its containers."""
         self.is_ready = takes_tasks(node) and not restart_grace_seconds(node)
         self.tie_breaker = blake2b(node.id.encode(), digest_size=8).digest()
         resources = node.description.resources
@@ -199,3 +202,6 @@ class NodeSet:
                 continue
             self._revisions[node_id] = revision
             yield
+        unreachable = unreachable_nodes(view)
+        for node_id, account in self.accounts.items():
+            account.is_unreachable = node_id in unreachable

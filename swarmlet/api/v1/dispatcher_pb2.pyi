@@ -59,7 +59,7 @@ class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Endpoin
     ENDPOINT_STATE_STARTING: _EndpointState.ValueType  # 2
     """Packets reach it; no balancer and no name leads to it."""
     ENDPOINT_STATE_UNREACHABLE: _EndpointState.ValueType  # 3
-    """An active one whose node does not answer; treated as a starting one. Never sent: nodes set it themselves."""
+    """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
 
 class EndpointState(_EndpointState, metaclass=_EndpointStateEnumTypeWrapper): ...
 
@@ -69,7 +69,7 @@ ENDPOINT_STATE_DRAINING: EndpointState.ValueType  # 1
 ENDPOINT_STATE_STARTING: EndpointState.ValueType  # 2
 """Packets reach it; no balancer and no name leads to it."""
 ENDPOINT_STATE_UNREACHABLE: EndpointState.ValueType  # 3
-"""An active one whose node does not answer; treated as a starting one. Never sent: nodes set it themselves."""
+"""An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
 
 class _LogStream:
@@ -689,6 +689,7 @@ class NodeAddress(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     INGRESS_ADDRESS_FIELD_NUMBER: _builtins.int
     INGRESS_IPV6_FIELD_NUMBER: _builtins.int
+    IS_DOWN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """The host that the node's VXLAN packets are sent to."""
@@ -696,6 +697,8 @@ class NodeAddress(_message.Message):
     """Of the node itself on the ingress network, with prefix length; empty while it has none."""
     ingress_ipv6: _builtins.bool
     """As in EngineDescription."""
+    is_down: _builtins.bool
+    """The leader has marked it as down, so nodes need not probe the path to it."""
     def __init__(
         self,
         *,
@@ -703,10 +706,11 @@ class NodeAddress(_message.Message):
         address: _builtins.str = ...,
         ingress_address: _builtins.str = ...,
         ingress_ipv6: _builtins.bool = ...,
+        is_down: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "is_down", b"is_down", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1530,6 +1530,7 @@ class NodeDescription(_message.Message):
     REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_AT_FIELD_NUMBER: _builtins.int
     PORT_CONFLICTS_FIELD_NUMBER: _builtins.int
+    BROKEN_PATHS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -1572,6 +1573,10 @@ class NodeDescription(_message.Message):
     def port_conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Published ports on which a program of the host listens, as messages for users."""
 
+    @_builtins.property
+    def broken_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___BrokenPath]:
+        """The paths to other nodes that have failed its probes for a while."""
+
     def __init__(
         self,
         *,
@@ -1593,14 +1598,40 @@ class NodeDescription(_message.Message):
         reboot_required: _builtins.bool = ...,
         certificate_expires_at: _timestamp_pb2.Timestamp | None = ...,
         port_conflicts: _abc.Iterable[_builtins.str] | None = ...,
+        broken_paths: _abc.Iterable[Global___BrokenPath] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
+
+@_typing.final
+class BrokenPath(_message.Message):
+    """A path to another node over which the packets of containers do not pass, in one direction or in both."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    encrypted: _builtins.bool
+    """That of encrypted networks, which is ESP."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        encrypted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted", b"encrypted", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BrokenPath: _TypeAlias = BrokenPath  # noqa: Y015
 
 @_typing.final
 class NodeShare(_message.Message):

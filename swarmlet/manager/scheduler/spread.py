@@ -3,7 +3,8 @@
 Placement preferences make a tree: each level divides the nodes by the value of a label, and a task goes to
 the branch with the fewest tasks of its service. In a branch it goes to the node with the fewest tasks of the
 service, then the fewest tasks; ties are broken by a hash, always in the same way. Nodes on which the service
-keeps failing come last, and before them those whose disk is nearly full.
+keeps failing come last, and before them the impaired ones: those whose disk is nearly full, and those that
+the others cannot reach.
 
 All nodes are ranked, but the filters see only those that come first: the cost of checks follows the tasks.
 """
@@ -76,7 +77,9 @@ class Branch:
 
     def take(self, task: pb.Task, pipeline: Pipeline) -> Generator[None, None, Reservation | None]:
         """Returns the best node that still passes, with the task booked on it; None when there is none."""
-        for child in sorted(self._children, key=lambda child: (child._has_only_full_nodes(), child.tasks)):
+        for child in sorted(
+            self._children, key=lambda child: (child._has_only_impaired_nodes(), child.tasks)
+        ):
             reservation = yield from child.take(task, pipeline)
             if reservation is not None:
                 self.tasks += 1
@@ -100,23 +103,23 @@ class Branch:
     def _rank(self, account: NodeInfo, failures: int) -> _Rank:
         return (
             failures,
-            account.is_nearly_full and not self._has_data_on(account),
+            (account.is_nearly_full or account.is_unreachable) and not self._has_data_on(account),
             self._own_tasks(account),
             account.tasks - self._replaced.get(account.id, 0),
             account.tie_breaker,
         )
 
     def _has_data_on(self, account: NodeInfo) -> bool:
-        """Whether the node has one of the task's volumes: a full disk is then no reason to avoid it."""
+        """Whether the node has one of the task's volumes: it is then used even if it is impaired."""
         return not set(volume_names(self._task)).isdisjoint(account.node.description.volumes.names)
 
-    def _has_only_full_nodes(self) -> bool:
+    def _has_only_impaired_nodes(self) -> bool:
         if self._children:
-            return all(child._has_only_full_nodes() for child in self._children)
+            return all(child._has_only_impaired_nodes() for child in self._children)
         if not self._heap:
             return True
-        (_, is_full, *_), _ = self._heap[0]
-        return is_full
+        (_, is_impaired, *_), _ = self._heap[0]
+        return is_impaired
 
     def _own_tasks(self, account: NodeInfo) -> int:
         count = account.tasks_by_service.get(self._service_id, 0)

@@ -12,7 +12,7 @@ import socket
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import ip_address
+from ipaddress import IPv4Address, ip_address
 from typing import Generic, NamedTuple, TypeVar
 
 from dnslib import EDNS0, QTYPE, RCODE, DNSError, DNSRecord
@@ -30,6 +30,7 @@ _SO_RCVBUFFORCE, _BUFFER_BYTES = 33, 4 << 20
 """Large, since all answers may come at once."""
 _ICMP = struct.Struct("!BBHHH")
 _TOKEN_BYTES = 8
+_TIMESTAMP_REQUEST, _TIMESTAMP_REPLY, _TIMESTAMPS_BYTES = 13, 14, 12
 _RECEIVED_BYTES_MAX = 65535
 _DNS_PORT = 53
 _DNS_BYTES_MAX = 4096
@@ -103,7 +104,7 @@ async def echo(
     token = rng.randbytes(_TOKEN_BYTES)
     identity = rng.randrange(1 << 16)
     packets = {
-        each: (_echo_request(each, identity, number & 0xFFFF, token), (str(each[0]), 0))
+        each: [(_echo_request(each, identity, number & 0xFFFF, token), (str(each[0]), 0))]
         for number, each in enumerate(requested)
     }
 
@@ -123,6 +124,29 @@ async def echo(
     return await _exchange(sock, packets, key_of)
 
 
+async def ping(
+    sock: socket.socket, targets: Mapping[K, Sequence[IPv4Address]], waits_seconds: Sequence[float]
+) -> dict[K, bool]:
+    """Returns whether each target answers at one of its addresses, unless our own kernel refused to ask.
+
+    A late answer to an earlier call counts too, so a slow link is not taken for a broken one. Every other
+    request asks for a timestamp, which a container answers even with `net.ipv4.icmp_echo_ignore_all`.
+    """
+    echo_request = _icmp(_FAMILIES[4].request, 0, 0, b"")
+    requests = (echo_request, _icmp(_TIMESTAMP_REQUEST, 0, 0, bytes(_TIMESTAMPS_BYTES)))
+    addresses = {key: list(map(str, some)) for key, some in targets.items()}
+    keys = {address: key for key, some in addresses.items() for address in some}
+    packets = {key: [(each, (to, 0)) for to in some for each in requests] for key, some in addresses.items()}
+
+    def key_of(packet: bytes, sender: str) -> K | None:
+        start = (packet[0] & 0xF) * 4
+        is_reply = len(packet) > start and packet[start] in (_FAMILIES[4].reply, _TIMESTAMP_REPLY)
+        return keys.get(sender) if is_reply else None
+
+    responses = await _exchange(sock, packets, key_of, waits_seconds)
+    return {key: key in responses.answered for key in targets if key not in responses.refused}
+
+
 async def resolve(
     sock: socket.socket, server: str, names: Sequence[str], rng: random.Random
 ) -> Mapping[str, Sequence[str] | str]:
@@ -133,7 +157,7 @@ async def resolve(
         query = DNSRecord.question(name, "A")
         query.header.id = number
         query.add_ar(EDNS0(udp_len=_DNS_BYTES_MAX))
-        queries[number] = (query.pack(), (server, _DNS_PORT))
+        queries[number] = [(query.pack(), (server, _DNS_PORT))]
 
     def key_of(packet: bytes, _: str) -> int | None:
         return int.from_bytes(packet[:2], "big") if len(packet) > 2 else None
@@ -164,8 +188,12 @@ def _echo_request(requested: tuple[Address, int], identity: int, number: int, to
     address, packet_bytes = requested
     family = _FAMILIES[address.version]
     payload = token.ljust(packet_bytes - family.header_bytes - _ICMP_HEADER_BYTES, b"\0")
-    blank = _ICMP.pack(family.request, 0, 0, identity, number) + payload
-    return _ICMP.pack(family.request, 0, _checksum(blank), identity, number) + payload
+    return _icmp(family.request, identity, number, payload)
+
+
+def _icmp(kind: int, identity: int, number: int, payload: bytes) -> bytes:
+    blank = _ICMP.pack(kind, 0, 0, identity, number) + payload
+    return _ICMP.pack(kind, 0, _checksum(blank), identity, number) + payload
 
 
 def _checksum(data: bytes) -> int:
@@ -179,10 +207,11 @@ def _checksum(data: bytes) -> int:
 
 async def _exchange(
     sock: socket.socket,
-    packets: Mapping[K, tuple[bytes, tuple[str, int]]],
+    packets: Mapping[K, Sequence[tuple[bytes, tuple[str, int]]]],
     key_of: Callable[[bytes, str], K | None],
+    waits_seconds: Sequence[float] = ROUNDS_SECONDS,
 ) -> ProbeResponses[K]:
-    """Sends each packet until it is answered, at most once for each of ROUNDS_SECONDS."""
+    """Sends the packets of each key in turn, one before each wait, until one is answered."""
     found = ProbeResponses[K]()
     everything = asyncio.Event()
 
@@ -207,10 +236,10 @@ async def _exchange(
     loop = asyncio.get_running_loop()
     loop.add_reader(sock, take)
     try:
-        for seconds in ROUNDS_SECONDS:
-            for key, (packet, address) in packets.items():
+        for attempt, seconds in enumerate(waits_seconds):
+            for key, some in packets.items():
                 if key not in found.answered:
-                    _send(sock, key, packet, address, found)
+                    _send(sock, key, *some[attempt % len(some)], found)
             try:
                 async with asyncio.timeout(seconds):
                     await everything.wait()

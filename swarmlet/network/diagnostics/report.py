@@ -30,7 +30,7 @@ from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay_spec import Difference, mac_of
 from swarmlet.network.proxy.port_probes import listens_or_refuses
-from swarmlet.network.table import EndpointTable
+from swarmlet.network.table import SERVING, EndpointTable
 from swarmlet.network.virtual_services import Address
 from swarmlet.transport.addresses import DEFAULT_PORT
 
@@ -199,11 +199,11 @@ def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, vantages: Sequence[Pro
 
 
 def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
-    """Returns addresses to probe by network and node: active tasks, and each node's own on ingress."""
+    """Returns addresses to probe by network and node: serving tasks, and each node's own on ingress."""
     found: dict[str, dict[str, list[IPv4Address]]] = defaultdict(lambda: defaultdict(list))
     for service in table.services:
         for endpoint in service.endpoints:
-            if endpoint.state != pb.ENDPOINT_STATE_ACTIVE:
+            if endpoint.state not in SERVING:
                 continue
             for place in endpoint.networks:
                 addresses = [IPv4Interface(text).ip for text in place.addresses if ":" not in text]

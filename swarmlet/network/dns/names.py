@@ -37,6 +37,8 @@ class NamedService:
     """Tasks that take new connections."""
     starting: tuple[NamedTask, ...] = ()
     """Tasks that run but are not healthy yet: members of a cluster have to find each other before that."""
+    unreachable: tuple[NamedTask, ...] = ()
+    """Tasks that this node cannot reach. Only their own names lead to them."""
     stack: str = ""
     members: tuple[Address, ...] = ()
     """The addresses of all its tasks in every state: a query from one of them comes from `stack`."""
@@ -153,7 +155,7 @@ def _zone(network: NamedNetwork) -> _Zone:
     # Tasks often have their service's name as their hostname: the name keeps meaning the service.
     taken = {(stack, name) for name, found in zone.forward.items() for stack, _ in found}
     for service in network.services:
-        for task in (*service.tasks, *service.starting):
+        for task in (*service.tasks, *service.starting, *service.unreachable):
             for name in dict.fromkeys(task.names):
                 if (service.stack, name.lower()) not in taken:
                     _name(zone, service.stack, name, Addresses(task.addresses))

@@ -40,7 +40,7 @@ from swarmlet.network.proxy.port_probes import (
     refusals,
 )
 from swarmlet.network.proxy.server import PortProxy
-from swarmlet.network.table import EndpointTable, ServiceReader
+from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
 from swarmlet.network.traffic import Traffic
 from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, routed_ports
 
@@ -244,9 +244,7 @@ def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
         service
         for service in table.services
         if all(
-            _is_on(endpoint, ingress_id, table)
-            for endpoint in service.endpoints
-            if endpoint.state == pb.ENDPOINT_STATE_ACTIVE
+            _is_on(endpoint, ingress_id, table) for endpoint in service.endpoints if endpoint.state in SERVING
         )
     ]
 

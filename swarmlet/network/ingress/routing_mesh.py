@@ -37,6 +37,7 @@ from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace, scratch
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.proxy.port_probes import is_here
+from swarmlet.network.table import KEEPS_CONNECTIONS
 from swarmlet.network.traffic import Traffic, TrafficCount
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.rules.port_targets import is_ipv6_only, routed_ports, with_targets
@@ -87,7 +88,7 @@ def ingress_ports(
                 protocol=word_of(pb.PortProtocol, port.protocol),
                 number=port.published_port,
                 targets=tuple(sorted(serving[pb.ENDPOINT_STATE_ACTIVE])),
-                draining=tuple(sorted(serving[pb.ENDPOINT_STATE_DRAINING])),
+                draining=tuple(sorted(task for state in KEEPS_CONNECTIONS for task in serving[state])),
                 host_address=None if host_address.is_unspecified else host_address,
                 preserves_source=port.source == pb.PORT_SOURCE_PRESERVE,
             )

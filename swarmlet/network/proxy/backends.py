@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.pb import PortProtocol
+from swarmlet.network.table import KEEPS_CONNECTIONS
 from swarmlet.rules.port_targets import routed_ports, with_targets
 
 ANYWHERE = "0.0.0.0"
@@ -70,7 +71,7 @@ def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
                 backends[endpoint.state].append(Backend(endpoint.task_id, address.address, address.port))
         routes[PublishedPort(published.protocol, published.published_port)] = Route(
             tuple(backends[pb.ENDPOINT_STATE_ACTIVE]),
-            frozenset(backends[pb.ENDPOINT_STATE_DRAINING]),
+            frozenset(backend for state in KEEPS_CONNECTIONS for backend in backends[state]),
             published.host_ip,
         )
     return routes

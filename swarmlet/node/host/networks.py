@@ -11,7 +11,7 @@ import importlib
 import ipaddress
 import os
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -27,7 +27,7 @@ from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
 from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.proxy.task_ports import TaskPorts
-from swarmlet.network.reachability import task_ports
+from swarmlet.network.reachability import NodePath, task_ports
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
@@ -49,6 +49,8 @@ DNS_FALLBACK_SECONDS = 10.0
 The predecessor's may redirect queries to itself while this daemon starts. By the first check, the plane has
 undone that.
 """
+ELECTION_SECONDS = 1.0
+"""Most elections are over after this time without a session."""
 
 _ENDPOINTS = "endpoints"
 
@@ -208,14 +210,23 @@ class NodeNetwork:
             self._standalone_networks.offer(table.networks)
         await asyncio.gather(self._task_ports.publish_ipv6(table.publish_ipv6), self._chosen.apply(table))
 
-    async def silent_nodes(self, table: EndpointTable, node_ids: Sequence[str]) -> list[str]:
-        """Returns the nodes that fail a probe: on the ingress network if possible, else at a task's port."""
-        answers = {} if self._plane is None else await self._plane.ping(table, node_ids)
-        if others := set(node_ids) - answers.keys():
-            ports = task_ports(table, others)
+    async def probe_paths(
+        self, table: EndpointTable, paths: Sequence[NodePath], ejected: Collection[NodePath]
+    ) -> dict[NodePath, bool]:
+        """Implements `reachability.Probe`: through an overlay if possible, else at a task's port.
+
+        A task's program notices such a connection, and some block a client that keeps making them. So ports
+        are probed only while no leader can mark a node as down, and after that until they answer. The proxy,
+        which carries the requests to such tasks, tries another task by itself if one does not accept.
+        """
+        answers = {} if self._plane is None else await self._plane.probe_paths(paths)
+        is_cut_off = self.cut_off_seconds() >= ELECTION_SECONDS
+        rest = (path for path in paths if not path.encrypted and path not in answers)
+        if node_ids := {path.node_id for path in rest if is_cut_off or path in ejected}:
+            ports = task_ports(table, node_ids)
             connections = (listens_or_refuses(each.address, each.port) for each in ports.values())
-            answers.update(zip(ports, await asyncio.gather(*connections), strict=True))
-        return [node_id for node_id, has_answered in answers.items() if not has_answered]
+            answers.update(zip(map(NodePath, ports), await asyncio.gather(*connections), strict=True))
+        return answers
 
     async def guests(self) -> Sequence[pb.Guest]:
         """The containers on the cluster's networks here that do not belong to a task."""

@@ -1,20 +1,23 @@
-"""Which tasks a node uses while it has no leader."""
+"""Which tasks a node uses when it cannot reach some of the other nodes."""
 
 import asyncio
 import socket
+from dataclasses import replace
 from ipaddress import ip_address
+
+import pytest
 
 from swarmlet.agent.router.config import credentials_in, traefik_config
 from swarmlet.agent.task_store import TableFile
-from swarmlet.api import pb
+from swarmlet.api import networks, pb
 from swarmlet.network.ingress.routing_mesh import ingress_ports
 from swarmlet.network.proxy.backends import routes_of
-from swarmlet.network.reachability import PROBES_MAX, Reachability
+from swarmlet.network.reachability import IDLE_PROBES_MAX, PROBES_MAX, NodePath, Reachability
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.util.task_set import cancel
 from tests.sim.clock import run_virtually
-from tests.unit.network.endpoints import make_endpoint, make_service, make_table, read
+from tests.unit.network.endpoints import make_endpoint, make_network, make_service, make_table, read
 
 HERE, THERE = "10.0.1.5", "10.0.1.6"
 
@@ -33,38 +36,72 @@ def used(table):
 
 
 class Node:
-    def __init__(self, table, *, silent=(), cut_off_seconds=60):
-        self.silent, self.cut_off_seconds = set(silent), cut_off_seconds
-        self.rounds, self.applied = [], []
-        self.reachability = Reachability("here")
-        self.reachability.restore(table)
+    """Probes as the real ones do: an answer comes at once, and silence takes 1.5 s to be certain."""
 
-    async def probe(self, _table, node_ids):
-        self.rounds.append(node_ids)
-        return self.silent.intersection(node_ids)
+    def __init__(self, table, *, silent=()):
+        self.first_table = table
+        self.silent = {each if isinstance(each, NodePath) else NodePath(each) for each in silent}
+        self.can_probe, self.is_cut_off = True, False
+        self.rounds, self.applied, self.reports = [], [], []
+        self.reachability = Reachability("here")
+
+    @property
+    def used(self):
+        return used(self.reachability.table)
+
+    async def probe(self, _table, paths, _ejected):
+        self.rounds.append(paths)
+        silent = set(paths)
+        for _ in range(15):
+            if not (silent := silent & self.silent):
+                break
+            await asyncio.sleep(0.1)
+        return {path: path not in silent for path in paths if self.can_probe}
 
     async def apply(self, table):
         self.applied.append(table)
 
-    def run_for(self, seconds):
-        async def scenario():
-            work = self.reachability.run(self.probe, lambda: self.cut_off_seconds, self.apply)
-            task = asyncio.create_task(work)
-            await asyncio.sleep(seconds)
-            await cancel(task)
+    def report(self):
+        self.reports.append([(path.node_id, path.encrypted) for path in self.reachability.broken_paths])
 
-        run_virtually(scenario)
+    async def silence(self, seconds, node_id="there"):
+        self.silent.add(NodePath(node_id))
+        await asyncio.sleep(seconds)
+        self.silent.discard(NodePath(node_id))
+
+    async def seconds_until_used(self):
+        began = asyncio.get_running_loop().time()
+        while "there" not in self.used:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        return asyncio.get_running_loop().time() - began
+
+    def run(self, story):
+        async def scenario():
+            self.reachability.restore(self.first_table)
+            work = self.reachability.run(
+                self.probe, is_cut_off=lambda: self.is_cut_off, reroute=self.apply, report=self.report
+            )
+            task = asyncio.create_task(work)
+            try:
+                return await story()
+            finally:
+                await cancel(task)
+
+        return run_virtually(scenario)
+
+    def run_for(self, seconds):
+        self.run(lambda: asyncio.sleep(seconds))
         return self.reachability.table
 
 
 def test_router_mesh_service_address_names_and_proxy_all_leave_a_silent_node_out():
-    inner = Node(a_table(), silent=["there"]).run_for(5)
-    published = Node(a_table(ingress=True), silent=["there"]).run_for(5)
+    inner = Node(a_table(), silent=["there"]).run_for(2.1)
+    published = Node(a_table(ingress=True), silent=["there"]).run_for(2.1)
 
     own = ip_address(HERE)
     desired = read(inner)
     (balanced,) = desired.virtual_services({"n1": own})
-    assert (balanced.active, balanced.draining) == ((own,), ())
+    assert balanced.active == (own,)
     assert desired.names.lookup(desired.names.dns_client({"n1": own}), "tasks.web").addresses == (own,)
     assert [port.targets for port in ingress_ports(published.services, "n1").values()] == [((own, 8000),)]
     assert [b.host for route in routes_of(published.services[0]).values() for b in route.active] == ["here"]
@@ -73,22 +110,75 @@ def test_router_mesh_service_address_names_and_proxy_all_leave_a_silent_node_out
     assert desired.overlay_specs("here", {}) == read(a_table()).overlay_specs("here", {})
 
 
-def test_a_node_is_used_again_when_it_answers():
-    node = Node(a_table(), silent=["there"])
-    node.run_for(5)
+def test_an_unreachable_task_keeps_its_connections_and_its_own_name():
+    inner = Node(a_table(), silent=["there"]).run_for(5)
+    published = Node(a_table(ingress=True), silent=["there"]).run_for(5)
 
-    node.silent.clear()
-    node.run_for(5)
+    own, there = ip_address(HERE), ip_address(THERE)
+    desired = read(inner)
+    assert [service.draining for service in desired.virtual_services({"n1": own})] == [(there,)]
+    assert [port.draining for port in ingress_ports(published.services, "n1").values()] == [((there, 8000),)]
+    assert [b.host for r in routes_of(published.services[0]).values() for b in r.draining] == ["there"]
+    assert desired.names.lookup(desired.names.dns_client({"n1": own}), "web.2.t2").addresses == (there,)
 
-    assert list(map(used, node.applied)) == [["here"], ["here", "there"]]
+
+def test_a_moment_of_silence_changes_nothing():
+    node = Node(a_table())
+
+    async def story():
+        for _ in range(20):
+            await node.silence(1.3)
+            await asyncio.sleep(0.65)
+
+    node.run(story)
+
+    assert node.applied == node.reports == []
 
 
-def test_nothing_is_probed_with_a_leader_or_in_a_short_election():
-    for cut_off_seconds in (0, 0.9):
-        node = Node(a_table(), silent=["there"], cut_off_seconds=cut_off_seconds)
-        node.run_for(60)
+def test_a_node_that_keeps_falling_silent_returns_later_each_time_until_it_has_been_quiet_for_long():
+    node = Node(a_table())
 
-        assert node.rounds == node.applied == []
+    async def story():
+        waits = []
+        for quiet_seconds in (1, 1, 1, 1, 1, 1, 300, 1):
+            await node.silence(3)
+            waits.append(await node.seconds_until_used())
+            await asyncio.sleep(quiet_seconds)
+        return waits
+
+    assert node.run(story) == pytest.approx([0, 8, 16, 32, 64, 120, 120, 0], abs=1.5)
+
+
+def test_a_link_that_is_off_and_on_for_five_seconds_each_is_used_again_only_once():
+    node = Node(a_table())
+
+    async def story():
+        for _ in range(12):
+            await node.silence(5)
+            await asyncio.sleep(5)
+
+    node.run(story)
+
+    assert list(map(used, node.applied)) == [["here"], ["here", "there"], ["here"]]
+
+
+def test_a_probation_outlasts_the_time_in_which_the_node_is_down():
+    node = Node(a_table())
+    while_down = make_table(make_service(make_endpoint("t1", "here", HERE)))
+    while_down.nodes["there"].is_down = True
+
+    async def story():
+        waits = []
+        for _ in range(2):
+            await node.silence(3)
+            node.reachability.update(while_down)
+            await node.silence(30)
+            node.reachability.update(a_table())
+            waits.append(await node.seconds_until_used())
+        return waits
+
+    assert node.run(story) == pytest.approx([0, 8], abs=1)
+    assert node.reports == []
 
 
 def test_a_service_keeps_its_tasks_if_it_would_have_none_left():
@@ -97,34 +187,97 @@ def test_a_service_keeps_its_tasks_if_it_would_have_none_left():
     assert used(Node(table, silent=["there"]).run_for(5)) == ["there"]
 
 
-def test_a_new_leader_that_still_lists_a_silent_node_does_not_bring_it_back():
+def test_a_node_on_probation_is_better_than_a_silent_one():
+    node = Node(
+        make_table(make_service(make_endpoint("t1", "far", HERE), make_endpoint("t2", "there", THERE)))
+    )
+
+    async def story():
+        for _ in range(2):
+            await node.silence(3)
+            await asyncio.sleep(1)
+        before = node.used
+        await node.silence(3, "far")
+        return before, node.used
+
+    assert node.run(story) == (["far"], ["there"])
+
+
+def test_dropped_esp_takes_out_only_the_tasks_on_encrypted_networks():
+    secret = make_network("n2", "secret", vni=4097)
+    secret.spec.driver_configuration.options[networks.ENCRYPTED_OPTION] = ""
+    hidden = make_service(
+        make_endpoint("t3", "here", HERE, network_id="n2"),
+        make_endpoint("t4", "there", THERE, network_id="n2"),
+    )
+    hidden.service_id = "s2"
+    plain = a_table()
+    table = replace(plain, services=[*plain.services, hidden], networks={**plain.networks, "n2": secret})
+    node = Node(table, silent=[NodePath("there", encrypted=True)])
+
+    assert used(node.run_for(15)) == ["here", "there", "here"]
+    assert node.reports == [[("there", True)]]
+
+
+def test_a_path_is_reported_once_it_has_lasted_and_until_it_answers_even_without_tasks_behind_it():
+    node = Node(make_table())
+
+    async def story():
+        await node.silence(9)
+        await asyncio.sleep(60)
+        early = list(node.reports)
+        await node.silence(13)
+        await asyncio.sleep(10)
+        return early
+
+    assert node.run(story) == []
+    assert node.reports == [[("there", False)], []]
+
+
+def test_a_node_without_a_session_does_not_blame_the_others():
+    node = Node(a_table(), silent=["there"])
+    node.is_cut_off = True
+
+    assert used(node.run_for(60)) == ["here"]
+    assert node.reports == []
+
+
+def test_a_path_that_can_no_longer_be_probed_is_used_again():
+    node = Node(a_table(), silent=["there"])
+
+    async def story():
+        await asyncio.sleep(15)
+        node.can_probe = False
+        await asyncio.sleep(3)
+
+    node.run(story)
+
+    assert (node.used, node.reports[-1]) == (["here", "there"], [])
+
+
+def test_a_new_table_that_still_lists_a_silent_node_does_not_bring_it_back():
     node = Node(a_table(), silent=["there"])
     node.run_for(5)
-    node.cut_off_seconds = 0
 
-    assert used(node.reachability.update(a_table())) == used(node.run_for(5)) == ["here"]
-
-    node.reachability.update(make_table(make_service(make_endpoint("t1", "here", HERE))))
-    node.run_for(5)
-    assert not node.reachability.unreachable
+    assert used(node.reachability.update(a_table())) == ["here"]
 
 
 def test_a_restarted_daemon_avoids_the_same_nodes_until_they_answer(tmp_path):
     file = TableFile(tmp_path / "endpoints", "boot")
     file.save(Node(a_table(), silent=["there"]).run_for(5))
 
-    restarted = Node(file.load())
-
-    assert used(restarted.reachability.table) == ["here"]
-    assert used(restarted.run_for(5)) == ["here", "there"]
+    assert used(Node(file.load()).run_for(0.1)) == ["here"]
+    assert used(Node(file.load()).run_for(1)) == ["here", "there"]
 
 
 def test_a_large_swarm_is_probed_in_bounded_rounds():
     endpoints = [make_endpoint(f"t{n}", f"node{n}", HERE) for n in range(1000)]
-    node = Node(make_table(make_service(*endpoints)), silent=[f"node{n}" for n in range(1, 1000)])
+    idle = {f"idle{n}": pb.NodeAddress(node_id=f"idle{n}") for n in range(1000)}
+    table = replace(make_table(make_service(*endpoints)), nodes=idle)
+    node = Node(table, silent=[f"node{n}" for n in range(1, 1000)])
 
-    assert used(node.run_for(4.1)) == ["node0"]
-    assert max(map(len, node.rounds)) == PROBES_MAX
+    assert used(node.run_for(12.1)) == ["node0"]
+    assert max(map(len, node.rounds)) == PROBES_MAX + IDLE_PROBES_MAX
 
 
 def test_a_routers_file_gives_back_the_credentials_that_it_was_made_with():
@@ -157,8 +310,10 @@ async def test_without_overlays_a_host_that_accepts_or_refuses_answers_and_a_sil
         for name, sock in {"accepts": accepts, "refuses": refuses, "silent": silent}.items():
             service.endpoints.add(node_id=name).addresses.add(address="127.0.0.1", port=sock.getsockname()[1])
 
-        found = await network.silent_nodes(
-            EndpointTable([service]), ["accepts", "refuses", "silent", "other"]
-        )
+        paths = list(map(NodePath, ("accepts", "refuses", "silent", "other")))
+        with_leader = await network.probe_paths(EndpointTable([service]), paths, paths[1:2])
+        network.cut_off_seconds = lambda: 1.0
+        without_leader = await network.probe_paths(EndpointTable([service]), paths, ())
 
-    assert found == ["silent"]
+    assert with_leader == {NodePath("refuses"): True}
+    assert without_leader == dict(zip(paths, (True, True, False), strict=False))

@@ -58,4 +58,5 @@ def address_facts(node: pb.Node) -> object:
         networks.data_path_address(node),
         list(node.ingress.addresses),
         node.description.engine.ingress_ipv6,
+        node.status.state == pb.NODE_STATE_DOWN,
     )

@@ -23,6 +23,7 @@ class NodeAddresses:
                 address=networks.data_path_address(node),
                 ingress_address=next(iter(node.ingress.addresses), ""),
                 ingress_ipv6=node.description.engine.ingress_ipv6,
+                is_down=node.status.state == pb.NODE_STATE_DOWN,
             )
             sent = part(pb.Assignments(nodes=[address]))
         if self._sent.get(node_id) == sent:

@@ -522,6 +522,28 @@ def test_a_nearly_full_node_is_not_avoided_by_tasks_whose_volume_it_has() -> Non
     assert placed(store, service) == {other.id: 1, full.id: 1}
 
 
+@pytest.mark.parametrize(
+    ("reports", "state", "expected"),
+    [
+        ({0: [2], 1: [2]}, pb.NODE_STATE_READY, [3, 3, 0]),
+        ({2: [0, 1]}, pb.NODE_STATE_READY, [3, 3, 0]),
+        # Nobody knows which of the two ends is at fault.
+        ({0: [2], 2: [0]}, pb.NODE_STATE_READY, [2, 2, 2]),
+        # The last report of a node that is down says nothing about the others.
+        ({2: [0], 1: [0]}, pb.NODE_STATE_DOWN, [3, 3, 0]),
+    ],
+)
+def test_new_tasks_avoid_a_node_that_the_others_cannot_reach(reports, state, expected) -> None:
+    nodes, service = [a_node() for _ in range(3)], a_service()
+    nodes[2].status.state = state
+    for reporter, others in reports.items():
+        nodes[reporter].description.broken_paths.extend(pb.BrokenPath(node_id=nodes[n].id) for n in others)
+
+    store = schedule(*nodes, service, *(a_waiting_task(service, slot=n) for n in range(1, 7)))
+
+    assert [placed(store, service).get(node.id, 0) for node in nodes] == expected
+
+
 def test_a_node_forgets_the_host_ports_of_tasks_that_are_gone() -> None:
     node, service = a_node(), a_service()
     account = NodeInfo(node, [])

@@ -1,0 +1,105 @@
+"""Probes the paths to other nodes through the overlays, as requests take them.
+
+So no firewall needs another rule. Each node has an address of its own on the ingress network. On the other
+networks only containers have one, so there a container of this node asks tasks of the other node. Either way
+a kernel answers, and no program notices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface
+from typing import NamedTuple
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import NotFound
+from swarmlet.network.diagnostics.probes import echo_socket, ping
+from swarmlet.network.reachability import NodePath
+from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
+
+WAITS_SECONDS = (0.1,) * 15
+"""After each request to a node that has not answered yet.
+
+Where a fifth of all packets are lost, one probe in five million goes unanswered. Counting requests, and not
+the time, also keeps a node that is slow itself from blaming the others.
+"""
+TASKS_MAX = 4
+"""How many tasks of a node are asked in turn, as one may be ending or have a firewall of its own."""
+
+
+class Source(NamedTuple):
+    """A network namespace of this node, and its address on one network."""
+
+    run: Callable[[Callable[[], socket.socket]], Awaitable[socket.socket]]
+    """Makes a socket there."""
+    address: IPv4Address
+
+
+class PathProbes:
+    def __init__(self) -> None:
+        self._reader = ServiceReader(_serving_tasks)
+        self._table: EndpointTable | None = None
+        self._tasks: dict[tuple[str, str], list[IPv4Address]] = {}
+        """Addresses of the serving tasks of `_table`, by network and node."""
+
+    async def probe(
+        self, table: EndpointTable, sources: Mapping[str, Source], paths: Sequence[NodePath]
+    ) -> dict[NodePath, bool]:
+        """Returns whether each path answers, for those that can be probed.
+
+        `table`: the one that the kernel has. `sources`: by network id; the earlier ones are preferred.
+        """
+        targets: dict[str, dict[NodePath, Sequence[IPv4Address]]] = defaultdict(dict)
+        kinds = {of: networks.is_encrypted(table.networks[of]) for of in sources if of in table.networks}
+        for path in paths:
+            for network_id, encrypted in kinds.items():
+                if encrypted == path.encrypted and (found := self._targets(table, network_id, path.node_id)):
+                    targets[network_id][path] = found
+                    break
+        answers = await asyncio.gather(*(_ping_from(sources[of], some) for of, some in targets.items()))
+        return {path: has_answered for some in answers for path, has_answered in some.items()}
+
+    def _targets(self, table: EndpointTable, network_id: str, node_id: str) -> Sequence[IPv4Address]:
+        node = table.nodes.get(node_id)
+        if node is None:
+            return ()
+        if table.networks[network_id].spec.ingress:
+            return [IPv4Interface(node.ingress_address).ip] if node.ingress_address else ()
+        if table is not self._table:
+            self._table, self._tasks = table, defaultdict(list)
+            for tasks in self._reader.read(table.services):
+                for place, address in tasks:
+                    self._tasks[place].append(address)
+        return self._tasks.get((network_id, node_id), [])[:TASKS_MAX]
+
+
+def _serving_tasks(service: pb.ServiceEndpoints) -> list[tuple[tuple[str, str], IPv4Address]]:
+    return [
+        ((place.network_id, task.node_id), IPv4Address(text.partition("/")[0]))
+        for task in service.endpoints
+        if task.state in SERVING
+        for place in task.networks
+        for text in place.addresses
+        if ":" not in text
+    ]
+
+
+async def _ping_from(
+    source: Source, targets: Mapping[NodePath, Sequence[IPv4Address]]
+) -> Mapping[NodePath, bool]:
+    try:
+        sock = await source.run(partial(echo_socket, 4))
+    except NotFound:
+        # The container has just ended.
+        return {}
+    with sock:
+        try:
+            # Else, once the container's interface is gone, requests would leave by its default route.
+            sock.bind((str(source.address), 0))
+        except OSError:
+            return {}
+        return await ping(sock, targets, WAITS_SECONDS)
