@@ -11,7 +11,7 @@ import asyncio
 import sys
 import tempfile
 from collections.abc import Coroutine, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import asdict
 from fnmatch import fnmatch
 from itertools import groupby
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from benchmarks.harness import Report, require, require_program, run
-from benchmarks.weather import table, workload
+from benchmarks.weather import table, traffic, workload
 from benchmarks.weather.clusters import Cluster, docker_cluster, swarmlet_cluster
 from benchmarks.weather.conditions import Row, all_rows
 from benchmarks.weather.trial import Outcome, observe
@@ -72,9 +72,10 @@ async def _measure_row(row: Row, clusters: Sequence[Cluster]) -> table.Result:
     if row.prepare is not None:
         await _together(map(row.prepare, clusters))
     await _together(map(workload.restore, clusters))
-    if row.is_timed:
-        return table.Result(row, *[await outcome_on(cluster) for cluster in clusters])
-    return table.Result(row, *await _together(map(outcome_on, clusters)))
+    async with traffic.site(clusters[0]) if row.has_site else nullcontext():
+        if row.is_timed:
+            return table.Result(row, *[await outcome_on(cluster) for cluster in clusters])
+        return table.Result(row, *await _together(map(outcome_on, clusters)))
 
 
 async def _together(coroutines: Iterable[Coroutine[object, object, T]]) -> list[T]:

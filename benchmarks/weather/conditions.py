@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic
 from uuid import uuid4
 
-from benchmarks.weather import workload
+from benchmarks.weather import broken_paths, workload
 from benchmarks.weather.clusters import Cluster, CommandFailed, SwarmletCluster, call, run
 from benchmarks.weather.trial import Outcome, Role, Trial
 from swarmlet.lab import engines
@@ -44,7 +44,7 @@ class Row:
     """For the command line."""
     title: str
     condition: Callable[[Trial], Awaitable[None]]
-    requirement: Requirement
+    requirement: Requirement = lambda _outcome: iter(())
     role: Role = "leader"
     """Of the affected node, whose database the client writes to."""
     managers: int = 3
@@ -52,6 +52,8 @@ class Row:
     is_timed: bool = False
     """The systems then take turns."""
     has_docker: bool = True
+    has_site: bool = False
+    """Whether Swarmlet also runs the service of `traffic`."""
     prepare: Callable[[Cluster], Awaitable[None]] | None = None
 
 
@@ -81,6 +83,7 @@ def all_rows() -> list[Row]:
         Row("round-trip", "round trip of 250 ms", partial(_bad_links, 0.25, 0.0), _undisturbed),
         Row("loss-5", "5 % loss", partial(_bad_links, ROUND_TRIP_SECONDS, 0.05), _undisturbed),
         Row("loss-20", "20 % loss", partial(_bad_links, ROUND_TRIP_SECONDS, 0.2), _undisturbed),
+        *_paths(),
         Row("push", "a push over 10 Mbit/s", _push, _undisturbed, has_docker=False, prepare=_use_reno),
     ]
     return [*three_managers, *_gaps("only-manager", "the only manager", "leader", managers=1, workers=2)]
@@ -101,6 +104,20 @@ def _gaps(name: str, subject: str, role: Role, managers: int = 3, workers: int =
         for kind, verb, fault in kinds
         for seconds in GAPS_SECONDS
     ]
+
+
+def _paths() -> list[Row]:
+    """The harmless ones come first, before any path has a history of failures."""
+    harmless = partial(partial, broken_paths.harmless)
+    rows = (
+        ("probes-loss-20", "requests with 20 % loss", harmless(broken_paths.lossy_links)),
+        ("probes-frozen", "requests with a frozen daemon", harmless(broken_paths.frozen_daemon)),
+        ("probes-load-30", "requests at a load of 30", harmless(broken_paths.high_load)),
+        ("vxlan-dropped", "VXLAN of a worker is dropped", partial(broken_paths.drop_vxlan, False)),
+        ("vxlan-one-way", "VXLAN to a worker is dropped", partial(broken_paths.drop_vxlan, True)),
+        ("flapping", "a worker's link is 5 s off and 5 s on, for two minutes", broken_paths.flap),
+    )
+    return [Row(*row, role="worker", has_docker=False, has_site=True) for row in rows]
 
 
 # ---- conditions

@@ -29,7 +29,7 @@ class Result:
     def misses(self) -> list[str]:
         """What does not hold: of the row's own requirement, and of those for every row."""
         ours = self.swarmlet
-        found = list(self.row.requirement(ours))
+        found = [*self.row.requirement(ours), *ours.misses]
         if ours.error:
             found.append("the command failed")
         if ours.rows_lost:
@@ -47,6 +47,9 @@ class Result:
         title = self.row.title
         if self.row.is_timed or self.swarmlet.seconds is not None:
             title += f", {self._cell(_seconds)}"
+        for name in self.swarmlet.figures:
+            both = (each.figures.get(name) for each in (self.swarmlet, self.docker) if each is not None)
+            title += f"; {name}: {' / '.join(filter(None, both))}"
         misses = self.misses()
         verdict = f"**no: {', '.join(misses)}**" if misses else "yes"
         return f"| {' | '.join([title, *map(self._cell, _COLUMNS.values()), verdict])} |"

@@ -40,6 +40,10 @@ class Outcome:
     """The time that the condition measures, if it has one."""
     error: str = ""
     """Why the condition's command failed."""
+    figures: dict[str, str] = field(default_factory=dict)
+    """Further results of the condition, by what they measure, with their units."""
+    misses: list[str] = field(default_factory=list)
+    """What the condition itself has found not to hold."""
 
 
 @dataclass

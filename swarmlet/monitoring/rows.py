@@ -50,6 +50,9 @@ def node_row(node: pb.Node) -> Row:
         "address": node.status.addr,
         "copies": describe_copies(node),
         "portConflicts": list(node.description.port_conflicts),
+        "brokenPaths": [
+            {"node": path.node_id, "encrypted": path.encrypted} for path in described.broken_paths
+        ],
         "isSilent": is_silent(node),
         "since": seconds(node.status.silent_since) or seconds(node.updated_at),
         "gaps": [

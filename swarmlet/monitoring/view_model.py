@@ -12,8 +12,10 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.networks import VXLAN_PORT
 from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
+from swarmlet.monitoring.problems.broken_paths import path_problems
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
 from swarmlet.monitoring.problems.consensus import consensus_problems
 from swarmlet.monitoring.problems.detection import Health, Problem
@@ -51,6 +53,7 @@ class ViewModel:
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._service_problems: dict[str, Problem] = {}
         self._backups = BackupProblems()
+        self._vxlan_port = VXLAN_PORT
         self._problems = "[]"
         self.problems: list[Problem] = []
         """As of the last `changes`."""
@@ -63,6 +66,8 @@ class ViewModel:
         for event in events:
             kind = str(event.object.WhichOneof("object"))
             self._backups.apply(event)
+            if kind == "cluster":
+                self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
             if kind not in ROWS:
                 continue
             value = getattr(event.object, kind)
@@ -208,6 +213,7 @@ class ViewModel:
                 *manager_problems(self.standing, names),
                 *consensus_problems(self.standing, names),
                 *down,
+                *path_problems(nodes, self._vxlan_port),
                 *filter(None, [gap_problem(nodes.values(), now)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
 from swarmlet.placement.generic import ResourcePool, wanted_by
+from swarmlet.rules.broken_paths import Report, cuts
 from swarmlet.rules.departure import restart_grace_seconds, takes_tasks
-from swarmlet.store.broken_paths import unreachable_nodes
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)
@@ -172,6 +172,21 @@ def _revision(task: pb.Task) -> _Revision:
     return (task.service_id, task.spec_version.index)
 
 
+def _unreachable_nodes(view: Tables) -> set[str]:
+    """Returns the ids of the nodes whose containers the others cannot reach."""
+
+    def is_ready(node: pb.Node | None) -> bool:
+        return node is not None and node.status.state == pb.NODE_STATE_READY
+
+    reports = (
+        Report(node.id, path.node_id, path.encrypted)
+        for node in filter(is_ready, view.nodes.find("has_broken_paths", True))
+        for path in node.description.broken_paths
+        if is_ready(view.nodes.get(path.node_id))
+    )
+    return {cut.node_id for cut in cuts(reports) if cut.is_at_fault}
+
+
 class NodeSet:
     """The accounts of all nodes, remembered from one pass to the next."""
 
@@ -202,6 +217,6 @@ class NodeSet:
                 continue
             self._revisions[node_id] = revision
             yield
-        unreachable = unreachable_nodes(view)
+        unreachable = _unreachable_nodes(view)
         for node_id, account in self.accounts.items():
             account.is_unreachable = node_id in unreachable

@@ -236,7 +236,7 @@ class Tables:
                 "awaits_lease": lambda n: {True for lease in n.leases if lease.is_waiting},
                 "guest_network": lambda n: {standalone.network_id for standalone in n.description.guests},
                 "volume": lambda n: n.description.volumes.names,
-                "broken_path": lambda n: {path.encrypted for path in n.description.broken_paths},
+                "has_broken_paths": lambda n: [True] if n.description.broken_paths else [],
                 "shares": lambda n: [True] if n.description.volumes.shared_mounts else [],
                 "pushed_image": lambda n: n.description.pushed_images,
                 "share_network": lambda n: [s.network_id for s in n.shares],

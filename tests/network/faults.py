@@ -75,6 +75,23 @@ def cut(switch: Switch, name: str) -> Iterator[None]:
 
 
 @contextmanager
+def dropped(
+    switch: Switch, name: str, others: Iterable[str], match: str = "", one_way: bool = False
+) -> Iterator[None]:
+    """The switch drops the IPv4 packets between a host and some others that match, such as "udp dport 4789".
+
+    With `one_way`, only those to the host.
+    """
+    own, rest = switch.hosts[name].address, ", ".join(switch.hosts[other].address for other in others)
+    rules = [f"ip saddr {{ {rest} }} ip daddr {own} {match} drop"]
+    if not one_way:
+        rules.append(f"ip saddr {own} ip daddr {{ {rest} }} {match} drop")
+    chain = "\n".join(["chain forward {", "type filter hook forward priority 0", *rules, "}"])
+    with _table(switch, f"bridge dropped_{name}", chain):
+        yield
+
+
+@contextmanager
 def paused(switch: Switch, name: str) -> Iterator[None]:
     """A host stands still like a paused virtual machine: no process runs, and the others get no answer."""
     host = switch.hosts[name]

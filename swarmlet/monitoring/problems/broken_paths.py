@@ -1,0 +1,51 @@
+"""The problems of nodes that are Ready, but whose containers cannot reach each other. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from swarmlet.control.diagnostics.network_state import elide
+from swarmlet.monitoring.problems.detection import CRITICAL, Problem
+from swarmlet.monitoring.rows import Row
+from swarmlet.rules.broken_paths import Cut, Report, cuts
+
+_MEANWHILE = "Meanwhile each node sends requests only to the tasks that it reaches, if a service has any."
+
+
+def path_problems(nodes: Mapping[str, Row], vxlan_port: int) -> Iterator[Problem]:
+    """Yields a problem for each node that is at fault, and one for the other broken paths of each kind."""
+    ready = {node_id for node_id, node in nodes.items() if node["state"] == "ready"}
+    found = list(
+        cuts(
+            Report(node_id, path["node"], path["encrypted"])
+            for node_id in ready
+            for path in nodes[node_id]["brokenPaths"]
+            if path["node"] in ready
+        )
+    )
+
+    def names(node_ids: Iterable[str]) -> str:
+        return elide(sorted(nodes[node_id]["name"] for node_id in node_ids))
+
+    for encrypted, protocol in ((False, f"UDP port {vxlan_port}"), (True, "IP protocol 50 (ESP)")):
+        of_kind = [cut for cut in found if cut.encrypted == encrypted]
+        groups: list[Sequence[Cut]] = [[cut] for cut in of_kind if cut.is_at_fault]
+        groups.append([cut for cut in of_kind if not cut.is_at_fault])
+        for group in filter(None, groups):
+            first = group[0]
+            containers = "containers on encrypted networks" if encrypted else "containers"
+            if first.is_at_fault:
+                title = f"Node {names([first.node_id])} is cut off from the {containers} of other nodes"
+            else:
+                ends = {node_id for cut in group for node_id in (cut.node_id, *cut.others)}
+                title = f"Nodes {names(ends)} are cut off from each other's {containers}"
+            between = elide([f"between {names([cut.node_id])} and {names(cut.others)}" for cut in group])
+            yield Problem(
+                CRITICAL,
+                "network",
+                f"{first.node_id if first.is_at_fault else 'paths'}{'-esp' if encrypted else ''}",
+                title,
+                f"Packets of {protocol} do not pass {between}, or only in one direction. {_MEANWHILE}",
+                advice=f"Allow {protocol} in both directions in the firewalls of and between these hosts. "
+                '"swarmlet network diagnose" shows whether the hosts reach each other at all.',
+            )

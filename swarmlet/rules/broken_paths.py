@@ -1,0 +1,50 @@
+"""Puts together what the nodes report of the paths between them, for the scheduler and the problem list."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+
+class Report(NamedTuple):
+    """One node's report that its path to another is broken. Both are Ready."""
+
+    reporter_id: str
+    node_id: str
+    encrypted: bool
+
+
+class Cut(NamedTuple):
+    """A node, and those with which its containers exchange no packets."""
+
+    node_id: str
+    others: frozenset[str]
+    encrypted: bool
+    is_at_fault: bool
+    """Whether the node has more broken paths than one of these. If not, nobody knows which end is."""
+
+
+def cuts(reports: Iterable[Report]) -> Iterator[Cut]:
+    """Yields the broken paths, each once, grouped by the end that has more of them.
+
+    A probe needs both directions, so it does not matter which end has reported a path.
+    """
+    plain: defaultdict[str, set[str]] = defaultdict(set)
+    esp: defaultdict[str, set[str]] = defaultdict(set)
+    for one, other, encrypted in reports:
+        peers = esp if encrypted else plain
+        peers[one].add(other)
+        peers[other].add(one)
+    yield from _grouped(plain, encrypted=False)
+    # Where nothing passes at all, ESP is no further cause.
+    yield from _grouped({one: others - plain[one] for one, others in esp.items()}, encrypted=True)
+
+
+def _grouped(peers: dict[str, set[str]], *, encrypted: bool) -> Iterator[Cut]:
+    done: set[str] = set()
+    for node_id in sorted(peers, key=lambda each: (-len(peers[each]), each)):
+        if others := peers[node_id] - done:
+            is_at_fault = any(len(peers[node_id]) > len(peers[other]) for other in others)
+            yield Cut(node_id, frozenset(others), encrypted, is_at_fault)
+        done.add(node_id)

@@ -1,0 +1,59 @@
+"""What the list of problems makes of the nodes' reports of broken paths."""
+
+from itertools import permutations
+
+from swarmlet.api import pb
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node
+
+
+def listed(*reports, names="abc", down="", port=0):
+    """Each report is the reporter's name and the other node's, and a third letter if it is about ESP."""
+    nodes = {name: a_node(name) for name in names}
+    for name in down:
+        nodes[name].status.state = pb.NODE_STATE_DOWN
+    for reporter, other, *esp in reports:
+        nodes[reporter].description.broken_paths.add(node_id=nodes[other].id, encrypted=bool(esp))
+    view_model = ViewModel({**NO_STANDING, "leader": nodes["a"].id})
+    objects = [pb.Cluster(id="cluster", data_path_port=port), *nodes.values()]
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
+    view_model.changes(NOW.timestamp(), is_complete=True)
+    return view_model.problems
+
+
+def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port():
+    (found,) = listed("ac", "bc", "ca", "cb", "ace", "cbe", port=4790)
+
+    assert found.title == "Node c is cut off from the containers of other nodes"
+    assert found.reason.startswith("Packets of UDP port 4790 do not pass between c and a, b,")
+    assert found.advice.startswith("Allow UDP port 4790 in both directions")
+
+
+def test_two_such_nodes_are_two_problems():
+    found = listed("ad", "bd", "cd", "ae", "be", "ce", "de", names="abcde")
+
+    assert sorted(problem.title.split()[1] for problem in found) == ["d", "e"]
+
+
+def test_neither_end_of_a_single_path_is_blamed():
+    (found,) = listed("ab")
+
+    assert found.title == "Nodes a, b are cut off from each other's containers"
+
+
+def test_a_firewall_between_all_nodes_is_one_problem():
+    (found,) = listed(*permutations("abc", 2))
+
+    assert found.title == "Nodes a, b, c are cut off from each other's containers"
+
+
+def test_dropped_esp_is_named():
+    (found,) = listed("ace", "bce")
+
+    assert found.title == "Node c is cut off from the containers on encrypted networks of other nodes"
+    assert "IP protocol 50 (ESP)" in found.advice
+
+
+def test_the_paths_of_a_node_that_is_down_are_no_further_problem():
+    assert [problem.title for problem in listed("ac", "bc", "ca", down="c")] == ["Node c is down"]
