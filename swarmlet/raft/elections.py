@@ -128,6 +128,8 @@ class Elections(EngineState):
         is_current = self._may_have_all(request.last_log_term, request.last_log_index)
         if request.pre_vote:
             granted = term > self.term and is_current and not self._has_live_leader()
+            if granted:
+                self._yield_to(sender)
             reply = pb.VoteReply(pre_vote=True, granted=granted, leader=self._known_leader())
             response = pb.RaftMessage(term=term if granted else self.term, vote_reply=reply)
             self._send_message(sender, response, True)
@@ -144,6 +146,17 @@ class Elections(EngineState):
             self._enter_term(term, sender)
             self._postpone_election()
         self._send(sender, vote_reply=pb.VoteReply(granted=granted))
+
+    def _yield_to(self, candidate: str) -> None:
+        """Holds back this manager's own campaign after it has granted a pre-vote.
+
+        Two candidates would split the votes, which costs a whole election timeout. Of two that have asked at
+        the same time, each gets the other's request before its answer, and the smaller id goes on.
+        """
+        pause = MISSED_LEADER_SHARES[0] * self._settings.election_seconds_min
+        self.election_deadline = max(self.election_deadline, self.now() + pause)
+        if candidate < self.node_id:
+            self._pre_vote_term = 0
 
     def _may_have_all(self, last_term: int, last_index: int) -> bool:
         """Whether a log that ends there may have all committed entries, as far as this manager knows.

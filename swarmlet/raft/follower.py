@@ -37,7 +37,9 @@ class FollowerRole(Elections):
             for entry in entries:
                 self._append(entry)
         self._set_commit(max(self.commit_index, min(append.commit_index, last)))
-        reply = pb.AppendReply(success=True, next_index=last + 1, round=append.round)
+        reply = pb.AppendReply(
+            success=True, next_index=last + 1, round=append.round, applied_index=self.applied_index
+        )
         self._send(sender, append_reply=reply)
 
     def _first_contradiction(self, message: pb.RaftMessage) -> int | None:

@@ -31,6 +31,8 @@ APPEND_ENTRIES_MAX = 1024
 IN_FLIGHT_BYTES_MAX = 16 << 20
 ENTRY_OVERHEAD_BYTES = 32
 LEARNER_LAG_ENTRIES_MAX = 200
+REPLAY_ENTRIES_MAX = 500
+"""Applying more entries than these takes longer than a handover."""
 HUNG_SYNC_SECONDS = 10.0
 COMMIT_NOTIFY_SECONDS = 0.005
 """How long a new commit index waits to be sent together with entries, before it is sent alone."""
@@ -40,6 +42,7 @@ log = structlog.get_logger(__name__)
 
 class LeaderRole(Elections):
     _commit_notify_by = float("inf")
+    _handover_term = 0
 
     def take_proposals(self, proposals: deque[tuple[bytes, ProposalCallback]]) -> None:
         """Moves proposals (command byte included) into the leader's log, or refuses them."""
@@ -170,6 +173,8 @@ class LeaderRole(Elections):
                 self._transfers.pop(sender, None)
                 if sender in self._flights:
                     self._flights[sender].confirmed(match[sender])
+                if not self.leads:
+                    self._hand_over_if_behind(sender, reply.applied_index)
         elif reply.reset:
             if reply.next_index <= match[sender]:
                 # Replies come in order, so this is no late one.
@@ -180,6 +185,21 @@ class LeaderRole(Elections):
             self._replicate_now = True
         if next_[sender] <= self.last_index:
             self._replicate_now = True
+
+    def _hand_over_if_behind(self, peer: str, applied_there: int) -> None:
+        """Asks a follower to take over if it can serve at once, while this leader still replays its log.
+
+        A manager that has just restarted may be the only one that can be elected, because it alone has the
+        last entry. So it cannot stay out of the election, and hands over once the follower has that entry.
+        """
+        is_behind = applied_there - self.applied_index > REPLAY_ENTRIES_MAX
+        is_peer_ready = self.last_index - applied_there <= REPLAY_ENTRIES_MAX
+        if not (is_behind and is_peer_ready) or self._handover_term == self.term:
+            return
+        # With slow disks, another election would take longer than the replay.
+        if not self._majority_sync_seconds(self.now()) and self.transfer_leadership(peer):
+            self._handover_term = self.term
+            log.info("handing over: this manager still replays its log", successor=peer, term=self.term)
 
     def _record_response(self, peer: str, round_: int) -> None:
         self.heard_at[peer] = now = self.now()

@@ -64,10 +64,12 @@ class SnapshotManager:
 
     def __post_init__(self) -> None:
         self._kept = self.files.snapshot.last_index if self.files.snapshot is not None else 0
+        source = self.files.snapshot_file.open()
+        self._kept_bytes = source.size if source is not None else 0
 
     def start_due_work(self) -> None:
         """Starts a snapshot or a rewrite of the journal if one is due. Called once per round."""
-        takes = self._taking is None and self.core.snapshot_is_due()
+        takes = self._taking is None and self.core.snapshot_is_due(self._kept_bytes)
         rewrites = self._rewriting is None and self.files.journal.may_shrink
         if not (takes or rewrites) or asyncio.get_running_loop().time() < self._not_before:
             return
@@ -90,7 +92,7 @@ class SnapshotManager:
     async def _take(self) -> None:
         try:
             covered, state = self.core.begin_snapshot()
-            await self.files_thread.run(lambda: self._write(covered, state))
+            self._kept_bytes = await self.files_thread.run(lambda: self._write(covered, state))
         except Exception as error:
             # The log grows until a snapshot can be written again, for example once the disk has space.
             if isinstance(error, OSError):
@@ -103,15 +105,18 @@ class SnapshotManager:
         finally:
             self._taking = None
 
-    def _write(self, covered: Snapshot, state: Iterator[bytes]) -> None:
-        writer = self.files.snapshot_file.create()
+    def _write(self, covered: Snapshot, state: Iterator[bytes]) -> int:
+        """Writes the snapshot and returns its size in bytes."""
+        writer, size = self.files.snapshot_file.create(), 0
         try:
             for part in encoded(covered, state):
                 writer.write(part)
+                size += len(part)
             writer.finish()
             self.keep(covered.last_index, writer)
         finally:
             writer.discard()
+        return size
 
     def keep(self, last_index: int, writer: SnapshotWriter) -> None:
         """Makes the written snapshot the current one, unless that is as new.
@@ -243,6 +248,7 @@ class SnapshotManager:
             self._fail(error)
             writer.discard()
         else:
+            self._kept_bytes = incoming.size
             await self._in_round(lambda: self.core.install(incoming.sender, covered, restoring.finish))
             while restoring.free_some():  # noqa: ASYNC110 - nothing is waited for
                 await asyncio.sleep(0)

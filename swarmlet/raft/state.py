@@ -45,6 +45,8 @@ DATA, NOOP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
 
 ENTRIES_FOR_TRANSFERS_MAX = 50_000
 """How many entries before the newest snapshot are kept for followers that are still sent an older one."""
+SNAPSHOT_LOG_RATIO = 4
+"""A snapshot of up to this many times the bytes of the log costs much less than applying that log did."""
 CONTACTS_MAX = 8
 HEARTBEAT_TICKS_MAX = 10
 ADAPTED_SECONDS_MAX = 5.0
@@ -67,6 +69,8 @@ class RaftSettings:
     election_seconds_max: float = 1.0
     snapshot_entries: int = 10_000
     """Applied entries after which the log is folded into a snapshot."""
+    snapshot_entries_min: int = 1_000
+    """The same while the state is small. A restarted manager answers only after its replay."""
     snapshot_bytes: int = 32 << 20
     snapshot_chunk_bytes: int = 256 << 10
     slow_follower_entries: int = 500
@@ -82,12 +86,15 @@ class RaftSettings:
         """
         heartbeat_ticks = min(max(config.heartbeat_tick, 1), HEARTBEAT_TICKS_MAX)
         factor = max(min(config.election_tick, ELECTION_TICKS_MAX) / ELECTION_TICKS, heartbeat_ticks)
+        snapshot_entries = config.snapshot_interval or self.snapshot_entries
+        wants_fewer_snapshots = snapshot_entries > RaftSettings.snapshot_entries
         return replace(
             self,
             heartbeat_seconds=self.heartbeat_seconds * heartbeat_ticks,
             election_seconds_min=self.election_seconds_min * factor,
             election_seconds_max=self.election_seconds_max * factor,
-            snapshot_entries=config.snapshot_interval or self.snapshot_entries,
+            snapshot_entries=snapshot_entries,
+            snapshot_entries_min=snapshot_entries if wants_fewer_snapshots else self.snapshot_entries_min,
             slow_follower_entries=config.log_entries_for_slow_followers or self.slow_follower_entries,
         )
 
@@ -253,6 +260,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._start_engine(journal)
         for entry in journal[:]:
             if entry[1] > self._snapshot_index:
+                self._bytes_since_snapshot += len(entry[0])
                 self._note_membership(entry)
         self._adopt_configuration()
         if self.members.keys() == {self.node_id}:
@@ -464,10 +472,14 @@ class EngineState(SyncObj):  # type: ignore[misc]
 
     # ---- compaction
 
-    def snapshot_is_due(self) -> bool:
-        applied = self.applied_index - self._snapshot_index
-        return applied >= self._settings.snapshot_entries or (
-            applied > 0 and self._bytes_since_snapshot >= self._settings.snapshot_bytes
+    def snapshot_is_due(self, last_snapshot_bytes: int) -> bool:
+        """Whether the log is long by itself, or in comparison with the state (Ongaro's thesis, 5.1.2)."""
+        settings, applied = self._settings, self.applied_index - self._snapshot_index
+        is_cheap = last_snapshot_bytes <= SNAPSHOT_LOG_RATIO * self._bytes_since_snapshot
+        return (
+            applied >= settings.snapshot_entries
+            or (applied >= settings.snapshot_entries_min and is_cheap)
+            or (applied > 0 and self._bytes_since_snapshot >= settings.snapshot_bytes)
         )
 
     def begin_snapshot(self) -> tuple[Snapshot, Iterator[bytes]]:

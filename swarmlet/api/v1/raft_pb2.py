@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aswarmlet/api/v1/raft.proto\x12\x0bswarmlet.v1\".\n\nRaftMember\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\xbb\x01\n\x10MembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.swarmlet.v1.MembershipChange.Action\x12\'\n\x06member\x18\x02 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x03 \x01(\x04\"4\n\x06\x41\x63tion\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\n\n\x06UPDATE\x10\x02\x12\t\n\x05RESET\x10\x03\"8\n\x08LogEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\x0c\"`\n\x0bRequestVote\x12\x16\n\x0elast_log_index\x18\x01 \x01(\x04\x12\x15\n\rlast_log_term\x18\x02 \x01(\x04\x12\x10\n\x08pre_vote\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"W\n\tVoteReply\x12\x10\n\x08pre_vote\x18\x01 \x01(\x08\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\'\n\x06leader\x18\x03 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\"\xb1\x01\n\rAppendEntries\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\x12\n\nprev_index\x18\x02 \x01(\x04\x12\x11\n\tprev_term\x18\x03 \x01(\x04\x12&\n\x07\x65ntries\x18\x04 \x03(\x0b\x32\x15.swarmlet.v1.LogEntry\x12\r\n\x05round\x18\x05 \x01(\x04\x12\x1a\n\rprev_checksum\x18\x06 \x01(\x07H\x00\x88\x01\x01\x42\x10\n\x0e_prev_checksum\"P\n\x0b\x41ppendReply\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\r\n\x05round\x18\x04 \x01(\x04\"q\n\rSnapshotChunk\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0c\n\x04last\x18\x05 \x01(\x08\x12\r\n\x05round\x18\x06 \x01(\x04\"G\n\rSnapshotReply\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x13\n\x0bnext_offset\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\x04\"\x0c\n\nTimeoutNow\"\t\n\x07Removed\"-\n\nSyncNotice\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\x01\"\x9f\x04\n\x0bRaftMessage\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x30\n\x0crequest_vote\x18\x02 \x01(\x0b\x32\x18.swarmlet.v1.RequestVoteH\x00\x12,\n\nvote_reply\x18\x03 \x01(\x0b\x32\x16.swarmlet.v1.VoteReplyH\x00\x12\x34\n\x0e\x61ppend_entries\x18\x04 \x01(\x0b\x32\x1a.swarmlet.v1.AppendEntriesH\x00\x12\x30\n\x0c\x61ppend_reply\x18\x05 \x01(\x0b\x32\x18.swarmlet.v1.AppendReplyH\x00\x12\x34\n\x0esnapshot_chunk\x18\x06 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotChunkH\x00\x12\x34\n\x0esnapshot_reply\x18\x07 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotReplyH\x00\x12.\n\x0btimeout_now\x18\x08 \x01(\x0b\x32\x17.swarmlet.v1.TimeoutNowH\x00\x12\'\n\x07removed\x18\n \x01(\x0b\x32\x14.swarmlet.v1.RemovedH\x00\x12\x16\n\x0esender_address\x18\t \x01(\t\x12\x12\n\ngeneration\x18\x0b \x01(\x04\x12%\n\x04sync\x18\x0c \x01(\x0b\x32\x17.swarmlet.v1.SyncNotice\x12\x17\n\x0fis_transferring\x18\r \x01(\x08\x42\t\n\x07message\"]\n\x08SlowDisk\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\nslow_syncs\x18\x02 \x01(\r\x12\x17\n\x0flongest_seconds\x18\x03 \x01(\x01\x12\x13\n\x0bseconds_ago\x18\x04 \x01(\x01\"\xaa\x01\n\x0eRaftConditions\x12)\n\nslow_disks\x18\x01 \x03(\x0b\x32\x15.swarmlet.v1.SlowDisk\x12\x19\n\x11silent_leader_ids\x18\x02 \x03(\t\x12\x15\n\rstall_seconds\x18\x03 \x01(\x01\x12\"\n\x1a\x63onfigured_timeout_seconds\x18\x04 \x01(\x01\x12\x17\n\x0ftimeout_seconds\x18\x05 \x01(\x01\"\x8b\x01\n\x0eSnapshotHeader\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\x12(\n\x07members\x18\x04 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x06 \x01(\x04J\x04\x08\x05\x10\x06\"<\n\x11JoinMemberRequest\x12\'\n\x06member\x18\x01 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\">\n\x12JoinMemberResponse\x12(\n\x07members\x18\x01 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\"5\n\x13RemoveMemberRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\x16\n\x14RemoveMemberResponse2\xa8\x01\n\x0eRaftMembership\x12G\n\x04Join\x12\x1e.swarmlet.v1.JoinMemberRequest\x1a\x1f.swarmlet.v1.JoinMemberResponse\x12M\n\x06Remove\x12 .swarmlet.v1.RemoveMemberRequest\x1a!.swarmlet.v1.RemoveMemberResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aswarmlet/api/v1/raft.proto\x12\x0bswarmlet.v1\".\n\nRaftMember\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\xbb\x01\n\x10MembershipChange\x12\x34\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32$.swarmlet.v1.MembershipChange.Action\x12\'\n\x06member\x18\x02 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x03 \x01(\x04\"4\n\x06\x41\x63tion\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\n\n\x06UPDATE\x10\x02\x12\t\n\x05RESET\x10\x03\"8\n\x08LogEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\x0c\"`\n\x0bRequestVote\x12\x16\n\x0elast_log_index\x18\x01 \x01(\x04\x12\x15\n\rlast_log_term\x18\x02 \x01(\x04\x12\x10\n\x08pre_vote\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"W\n\tVoteReply\x12\x10\n\x08pre_vote\x18\x01 \x01(\x08\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\'\n\x06leader\x18\x03 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\"\xb1\x01\n\rAppendEntries\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\x12\n\nprev_index\x18\x02 \x01(\x04\x12\x11\n\tprev_term\x18\x03 \x01(\x04\x12&\n\x07\x65ntries\x18\x04 \x03(\x0b\x32\x15.swarmlet.v1.LogEntry\x12\r\n\x05round\x18\x05 \x01(\x04\x12\x1a\n\rprev_checksum\x18\x06 \x01(\x07H\x00\x88\x01\x01\x42\x10\n\x0e_prev_checksum\"g\n\x0b\x41ppendReply\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x15\n\rapplied_index\x18\x05 \x01(\x04\"q\n\rSnapshotChunk\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0c\n\x04last\x18\x05 \x01(\x08\x12\r\n\x05round\x18\x06 \x01(\x04\"G\n\rSnapshotReply\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x13\n\x0bnext_offset\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\x04\"\x0c\n\nTimeoutNow\"\t\n\x07Removed\"-\n\nSyncNotice\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\x01\"\x9f\x04\n\x0bRaftMessage\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x30\n\x0crequest_vote\x18\x02 \x01(\x0b\x32\x18.swarmlet.v1.RequestVoteH\x00\x12,\n\nvote_reply\x18\x03 \x01(\x0b\x32\x16.swarmlet.v1.VoteReplyH\x00\x12\x34\n\x0e\x61ppend_entries\x18\x04 \x01(\x0b\x32\x1a.swarmlet.v1.AppendEntriesH\x00\x12\x30\n\x0c\x61ppend_reply\x18\x05 \x01(\x0b\x32\x18.swarmlet.v1.AppendReplyH\x00\x12\x34\n\x0esnapshot_chunk\x18\x06 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotChunkH\x00\x12\x34\n\x0esnapshot_reply\x18\x07 \x01(\x0b\x32\x1a.swarmlet.v1.SnapshotReplyH\x00\x12.\n\x0btimeout_now\x18\x08 \x01(\x0b\x32\x17.swarmlet.v1.TimeoutNowH\x00\x12\'\n\x07removed\x18\n \x01(\x0b\x32\x14.swarmlet.v1.RemovedH\x00\x12\x16\n\x0esender_address\x18\t \x01(\t\x12\x12\n\ngeneration\x18\x0b \x01(\x04\x12%\n\x04sync\x18\x0c \x01(\x0b\x32\x17.swarmlet.v1.SyncNotice\x12\x17\n\x0fis_transferring\x18\r \x01(\x08\x42\t\n\x07message\"]\n\x08SlowDisk\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\nslow_syncs\x18\x02 \x01(\r\x12\x17\n\x0flongest_seconds\x18\x03 \x01(\x01\x12\x13\n\x0bseconds_ago\x18\x04 \x01(\x01\"\xaa\x01\n\x0eRaftConditions\x12)\n\nslow_disks\x18\x01 \x03(\x0b\x32\x15.swarmlet.v1.SlowDisk\x12\x19\n\x11silent_leader_ids\x18\x02 \x03(\t\x12\x15\n\rstall_seconds\x18\x03 \x01(\x01\x12\"\n\x1a\x63onfigured_timeout_seconds\x18\x04 \x01(\x01\x12\x17\n\x0ftimeout_seconds\x18\x05 \x01(\x01\"\x8b\x01\n\x0eSnapshotHeader\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\x12(\n\x07members\x18\x04 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\x12\x12\n\ngeneration\x18\x06 \x01(\x04J\x04\x08\x05\x10\x06\"<\n\x11JoinMemberRequest\x12\'\n\x06member\x18\x01 \x01(\x0b\x32\x17.swarmlet.v1.RaftMember\">\n\x12JoinMemberResponse\x12(\n\x07members\x18\x01 \x03(\x0b\x32\x17.swarmlet.v1.RaftMember\"5\n\x13RemoveMemberRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\x16\n\x14RemoveMemberResponse2\xa8\x01\n\x0eRaftMembership\x12G\n\x04Join\x12\x1e.swarmlet.v1.JoinMemberRequest\x1a\x1f.swarmlet.v1.JoinMemberResponse\x12M\n\x06Remove\x12 .swarmlet.v1.RemoveMemberRequest\x1a!.swarmlet.v1.RemoveMemberResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,33 +46,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_APPENDENTRIES']._serialized_start=527
   _globals['_APPENDENTRIES']._serialized_end=704
   _globals['_APPENDREPLY']._serialized_start=706
-  _globals['_APPENDREPLY']._serialized_end=786
-  _globals['_SNAPSHOTCHUNK']._serialized_start=788
-  _globals['_SNAPSHOTCHUNK']._serialized_end=901
-  _globals['_SNAPSHOTREPLY']._serialized_start=903
-  _globals['_SNAPSHOTREPLY']._serialized_end=974
-  _globals['_TIMEOUTNOW']._serialized_start=976
-  _globals['_TIMEOUTNOW']._serialized_end=988
-  _globals['_REMOVED']._serialized_start=990
-  _globals['_REMOVED']._serialized_end=999
-  _globals['_SYNCNOTICE']._serialized_start=1001
-  _globals['_SYNCNOTICE']._serialized_end=1046
-  _globals['_RAFTMESSAGE']._serialized_start=1049
-  _globals['_RAFTMESSAGE']._serialized_end=1592
-  _globals['_SLOWDISK']._serialized_start=1594
-  _globals['_SLOWDISK']._serialized_end=1687
-  _globals['_RAFTCONDITIONS']._serialized_start=1690
-  _globals['_RAFTCONDITIONS']._serialized_end=1860
-  _globals['_SNAPSHOTHEADER']._serialized_start=1863
-  _globals['_SNAPSHOTHEADER']._serialized_end=2002
-  _globals['_JOINMEMBERREQUEST']._serialized_start=2004
-  _globals['_JOINMEMBERREQUEST']._serialized_end=2064
-  _globals['_JOINMEMBERRESPONSE']._serialized_start=2066
-  _globals['_JOINMEMBERRESPONSE']._serialized_end=2128
-  _globals['_REMOVEMEMBERREQUEST']._serialized_start=2130
-  _globals['_REMOVEMEMBERREQUEST']._serialized_end=2183
-  _globals['_REMOVEMEMBERRESPONSE']._serialized_start=2185
-  _globals['_REMOVEMEMBERRESPONSE']._serialized_end=2207
-  _globals['_RAFTMEMBERSHIP']._serialized_start=2210
-  _globals['_RAFTMEMBERSHIP']._serialized_end=2378
+  _globals['_APPENDREPLY']._serialized_end=809
+  _globals['_SNAPSHOTCHUNK']._serialized_start=811
+  _globals['_SNAPSHOTCHUNK']._serialized_end=924
+  _globals['_SNAPSHOTREPLY']._serialized_start=926
+  _globals['_SNAPSHOTREPLY']._serialized_end=997
+  _globals['_TIMEOUTNOW']._serialized_start=999
+  _globals['_TIMEOUTNOW']._serialized_end=1011
+  _globals['_REMOVED']._serialized_start=1013
+  _globals['_REMOVED']._serialized_end=1022
+  _globals['_SYNCNOTICE']._serialized_start=1024
+  _globals['_SYNCNOTICE']._serialized_end=1069
+  _globals['_RAFTMESSAGE']._serialized_start=1072
+  _globals['_RAFTMESSAGE']._serialized_end=1615
+  _globals['_SLOWDISK']._serialized_start=1617
+  _globals['_SLOWDISK']._serialized_end=1710
+  _globals['_RAFTCONDITIONS']._serialized_start=1713
+  _globals['_RAFTCONDITIONS']._serialized_end=1883
+  _globals['_SNAPSHOTHEADER']._serialized_start=1886
+  _globals['_SNAPSHOTHEADER']._serialized_end=2025
+  _globals['_JOINMEMBERREQUEST']._serialized_start=2027
+  _globals['_JOINMEMBERREQUEST']._serialized_end=2087
+  _globals['_JOINMEMBERRESPONSE']._serialized_start=2089
+  _globals['_JOINMEMBERRESPONSE']._serialized_end=2151
+  _globals['_REMOVEMEMBERREQUEST']._serialized_start=2153
+  _globals['_REMOVEMEMBERREQUEST']._serialized_end=2206
+  _globals['_REMOVEMEMBERRESPONSE']._serialized_start=2208
+  _globals['_REMOVEMEMBERRESPONSE']._serialized_end=2230
+  _globals['_RAFTMEMBERSHIP']._serialized_start=2233
+  _globals['_RAFTMEMBERSHIP']._serialized_end=2401
 # @@protoc_insertion_point(module_scope)

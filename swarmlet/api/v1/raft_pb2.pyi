@@ -234,10 +234,13 @@ class AppendReply(_message.Message):
     RESET_FIELD_NUMBER: _builtins.int
     SUCCESS_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     next_index: _builtins.int
     reset: _builtins.bool
     success: _builtins.bool
     round: _builtins.int
+    applied_index: _builtins.int
+    """With `success`: up to where the sender has applied its log. 0 from earlier versions."""
     def __init__(
         self,
         *,
@@ -245,10 +248,11 @@ class AppendReply(_message.Message):
         reset: _builtins.bool = ...,
         success: _builtins.bool = ...,
         round: _builtins.int = ...,
+        applied_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_index", b"next_index", "reset", b"reset", "round", b"round", "success", b"success"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "next_index", b"next_index", "reset", b"reset", "round", b"round", "success", b"success"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

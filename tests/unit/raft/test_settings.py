@@ -26,3 +26,8 @@ def test_ticks_take_effect_within_safe_bounds(
 
     assert (tuned.heartbeat_seconds, tuned.election_seconds_max) == pytest.approx(seconds)
     assert tuned.slow_follower_entries == 7
+
+
+@pytest.mark.parametrize(("interval", "earliest"), [(5_000, 1_000), (10_000, 1_000), (50_000, 50_000)])
+def test_a_raised_snapshot_interval_holds_also_for_a_small_state(interval: int, earliest: int) -> None:
+    assert RaftSettings().tuned(pb.RaftConfig(snapshot_interval=interval)).snapshot_entries_min == earliest
