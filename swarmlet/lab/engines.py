@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmlet.api.errors import SwarmletError
+from swarmlet.lab.locks import locked
 
 if TYPE_CHECKING:
     from docker import APIClient
@@ -51,20 +52,21 @@ def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[s
     Loaded images are recorded in the directory `host`. Returns the errors, one line per image.
     """
     loaded_file = host / _LOADED_FILE
-    loaded = set(json.loads(loaded_file.read_text())) if loaded_file.exists() else set()
     errors = []
-    for file in sorted(directory.glob("*.tar"), key=lambda each: int(each.stem)):
-        if file.name in loaded:
-            continue
-        try:
-            load(socket_path, file, file.with_suffix(".name").read_text())
-        except (OSError, SwarmletError) as error:
-            errors.append(f"{file} was not loaded: {error}")
-            continue
-        loaded.add(file.name)
-        fresh = loaded_file.with_suffix(".new")
-        fresh.write_text(json.dumps(sorted(loaded)))
-        fresh.replace(loaded_file)
+    with locked(host):
+        loaded = set(json.loads(loaded_file.read_text())) if loaded_file.exists() else set()
+        for file in sorted(directory.glob("*.tar"), key=lambda each: int(each.stem)):
+            if file.name in loaded:
+                continue
+            try:
+                load(socket_path, file, file.with_suffix(".name").read_text())
+            except (OSError, SwarmletError) as error:
+                errors.append(f"{file} was not loaded: {error}")
+                continue
+            loaded.add(file.name)
+            fresh = loaded_file.with_suffix(".new")
+            fresh.write_text(json.dumps(sorted(loaded)))
+            fresh.replace(loaded_file)
     return errors
 
 

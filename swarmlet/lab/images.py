@@ -11,6 +11,7 @@ import tarfile
 from pathlib import Path
 
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.lab.locks import locked
 
 DIRECTORY = "images"
 _ARCHIVE_MEMBERS = {"manifest.json", "index.json", "oci-layout", "repositories"}
@@ -28,15 +29,16 @@ def keep(file: Path, name: str, directory: Path) -> Path:
     elif not name:
         raise InvalidArgument(f"{file} is the tar of a root file system; say with --name what to call it")
     directory.mkdir(mode=0o700, exist_ok=True)
-    number = 1 + max((int(each.stem) for each in directory.glob("*.tar")), default=0)
-    (directory / f"{number}.name").write_text(name)
-    kept = directory / f"{number}.tar"
-    fresh = kept.with_suffix(".new")
-    try:
-        shutil.copyfile(file, fresh)
-    except OSError as error:
-        raise InvalidArgument(f"cannot read {file}: {error.strerror}") from error
-    fresh.replace(kept)
+    with locked(directory):
+        number = 1 + max((int(each.stem) for each in directory.glob("*.tar")), default=0)
+        (directory / f"{number}.name").write_text(name)
+        kept = directory / f"{number}.tar"
+        fresh = kept.with_suffix(".new")
+        try:
+            shutil.copyfile(file, fresh)
+        except OSError as error:
+            raise InvalidArgument(f"cannot read {file}: {error.strerror}") from error
+        fresh.replace(kept)
     return kept
 
 

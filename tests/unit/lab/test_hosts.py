@@ -11,6 +11,7 @@ import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -92,6 +93,23 @@ def test_an_engine_gets_every_image_once(engine: Engine, tmp_path: Path) -> None
         "/v1.41/images/load?quiet=True",
     ]
     assert engine.taken[0][1] == (tmp_path / "fs.tar").read_bytes()
+
+
+def test_images_that_are_loaded_at_once_all_arrive_once(engine: Engine, tmp_path: Path) -> None:
+    names = [f"web:{number}" for number in range(8)]
+    file, together = tar(tmp_path / "fs.tar", "bin/sh"), threading.Barrier(len(names))
+
+    def load(name: str) -> list[str]:
+        together.wait()
+        images.keep(file, name, tmp_path / "images")
+        return engines.load_missing(engine.path, tmp_path / "images", tmp_path)
+
+    with ThreadPoolExecutor(len(names)) as commands:
+        assert not any(list(commands.map(load, names)))
+
+    assert sorted(target for target, _ in engine.taken) == [
+        f"/v1.41/images/create?repo={name.replace(':', '&tag=')}&fromSrc=-" for name in names
+    ]
 
 
 def test_an_image_without_a_tag_is_the_latest(engine: Engine, tmp_path: Path) -> None:
