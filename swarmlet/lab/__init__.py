@@ -1,24 +1,29 @@
 """A whole cluster on one machine, for trying it out, for tests and for measurements.
 
-Every node is one daemon with its own state directory and loopback address, or a host with namespaces and an
-engine of its own. Nodes are started, and made to fail, from outside, as by an operator or a power failure.
-Nothing here is imported by the product itself.
+Every node is one daemon with its own state directory and loopback address, a host with namespaces and an
+engine of its own, or a virtual machine. Nodes are started, and made to fail, from outside, as by an operator
+or a power failure. Nothing here is imported by the product itself.
 
-    layout      what a lab is made of, on disk, before anything runs
-    processes   finding, stopping and killing what belongs to a node, by its marker
-    containers  the same for what a node runs on a Docker Engine
-    cuts        cutting a node off the network
-    hosts       namespaces as hosts, each with its engine, and the switch between them
-    hostinit    the first process of such a host
-    roots       root file systems of other Debians for hosts, and Swarmlet for their Python
-    hostroot    how a host gets such a root file system
-    mounts      mounts, as the kernel makes them
-    engines     requests to an engine without a client library
-    images      images that all engines of a lab have
-    ground      the same operations for nodes that share the machine and for nodes that are hosts
-    client      talking to a node over its local socket
-    cluster     the lab as a whole: up, start, kill, status, down
-    load        a constant stream of HTTP requests that counts what fails
-    demo        a real cluster whose nodes are killed, shown step by step
-    cli         the commands
+    layout        what a lab is made of, on disk, before anything runs
+    locks         a lock for commands that run at the same time
+    processes     finding, stopping and killing what belongs to a node, by its marker
+    containers    the same for what a node runs on a Docker Engine
+    partitions    cutting a node off the network
+    hosts         namespaces as hosts, each with its engine, and the switch between them
+    hostinit      the first process of such a host
+    rootfs        root file systems of other Debians for hosts, and Swarmlet for their Python
+    hostroot      how a host gets such a root file system
+    mounts        mounts, as the kernel makes them
+    engines       whether an engine answers, and loading images into it
+    images        images that all engines of a lab have
+    backends      the same operations for nodes that share the machine and for nodes that are hosts
+    client        talking to a node over its local socket
+    view          the state of the nodes, for every kind of lab
+    cluster       the lab as a whole: up, start, kill, down
+    vms           the lab of virtual machines
+    loadgen       a constant stream of HTTP requests that counts what fails
+    example, web  the web service that the lab suggests and shows
+    router_image  an image of the router without a registry
+    demo, show    a real cluster whose nodes are killed, shown step by step
+    cli           the commands
 """

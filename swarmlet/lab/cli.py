@@ -12,7 +12,8 @@ import os
 import shlex
 import subprocess
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,9 @@ from swarmlet.util.plurals import counted
 
 if TYPE_CHECKING:
     from swarmlet.lab.cluster import Lab
+    from swarmlet.lab.vms.cluster import VmLab
+
+    AnyLab = Lab | VmLab
 
 READY_TIMEOUT_SECONDS = 10.0
 
@@ -41,6 +45,27 @@ def _directory(command: Callable[..., Any]) -> Callable[..., Any]:
         default=None,
         help="Where the lab lives  [default: the user's state directory; env SWARMLET_LAB_DIR]",
     )(command)
+
+
+def _vm_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    vms = click.option("--vms", is_flag=True, help="Make every node a virtual machine (needs QEMU, not root)")
+    image = click.option(
+        "--image",
+        default="",
+        metavar="FILE|URL",
+        help="With --vms: the cloud image that they boot, as qcow2  [default: Debian 13's]",
+    )
+    return vms(image(command))
+
+
+def _check_vm_options(ctx: click.Context) -> None:
+    given = ctx.params
+    if given["image"] and not given["vms"]:
+        raise click.UsageError("--image applies only to virtual machines: add --vms", ctx)
+    if given["vms"] and given.get("hosts"):
+        raise click.UsageError("--vms and --hosts are two kinds of lab: choose one", ctx)
+    if given["vms"] and given["runtime"] == "process":
+        raise click.UsageError("virtual machines run containers: leave out --runtime process", ctx)
 
 
 @lab.command()
@@ -65,6 +90,7 @@ def _directory(command: Callable[..., Any]) -> Callable[..., Any]:
     help="With --hosts: a separate Debian root file system for them, used read-only  "
     "[default: this machine's; env SWARMLET_LAB_ROOT]",
 )
+@_vm_options
 @_directory
 @click.pass_context
 def up(
@@ -74,20 +100,30 @@ def up(
     runtime: str,
     hosts: bool,
     root: Path | None,
+    vms: bool,
+    image: str,
     directory: Path | None,
 ) -> None:
     """Make a cluster and wait until it is ready."""
     from swarmlet.lab import cluster
 
+    _check_vm_options(ctx)
     if not hosts:
         if ctx.get_parameter_source("root") is click.core.ParameterSource.COMMANDLINE:
             raise click.UsageError("--root applies only to hosts: add --hosts", ctx)
         root = None
     place = _place(directory)
     began = time.monotonic()
-    made = asyncio.run(
-        cluster.up(place, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root)
-    )
+    made: AnyLab
+    if vms:
+        from swarmlet.lab.vms import create
+
+        say = partial(click.echo, err=True)
+        made = create.up(place, managers=managers, workers=workers, image=image, say=say)
+    else:
+        made = asyncio.run(
+            cluster.up(place, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root)
+        )
     _print_next_steps(made, time.monotonic() - began, directory)
 
 
@@ -130,16 +166,29 @@ def env(docker: bool, directory: Path | None) -> None:
 )
 @_directory
 def status(form: str, directory: Path | None) -> None:
-    """Show the nodes, also the dead ones."""
-    nodes = asyncio.run(_load(directory).statuses())
+    """Show the nodes, also the dead ones, and the ports that lead to virtual machines."""
+    from swarmlet.lab.vms import ports
+
+    made = _load(directory)
+    nodes, forwarded = asyncio.run(made.statuses()), ports.load(made.layout)
     if form == "json":
-        click.echo(json.dumps({"nodes": [vars(node) for node in nodes]}))
+        listed = {"ports": [vars(port) for port in forwarded]} if made.layout.vms else {}
+        click.echo(json.dumps({"nodes": [vars(node) for node in nodes], **listed}))
         return
     rows = [("NAME", "ROLE", "STATE", "ADDRESS", "HOST")]
     rows += [
         (node.name, node.role + (" (leader)" if node.leader else ""), node.state, node.address, node.host)
         for node in nodes
     ]
+    _print_table(rows)
+    if forwarded:
+        click.echo()
+        _print_table(
+            [("SERVICE", "PUBLISHED", "ON THIS COMPUTER", "THROUGH"), *(port.row() for port in forwarded)]
+        )
+
+
+def _print_table(rows: Sequence[Sequence[str]]) -> None:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         line = "   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
@@ -180,17 +229,17 @@ def restart(node: str, after: float, directory: Path | None) -> None:
     asyncio.run(_start_and_wait(made, node))
 
 
-async def _start_and_wait(made: Lab, node: str, address: str = "") -> None:
+async def _start_and_wait(made: AnyLab, node: str, address: str = "") -> None:
     await made.start(node, address=address)
     # Without a majority it cannot become ready, however long one waits.
     if 2 * len(made.live_managers()) > len(made.layout.managers):
         try:
-            await made.wait_ready([node], timeout=READY_TIMEOUT_SECONDS)
+            await made.wait_ready([node], timeout=READY_TIMEOUT_SECONDS * made.layout.slowdown)
         except SwarmletError as error:
             click.echo(f"started; {error.message}", err=True)
 
 
-def _one_node(name: str, text: str, act: Callable[[Lab, str], Awaitable[None]]) -> None:
+def _one_node(name: str, text: str, act: Callable[[AnyLab, str], Awaitable[None]]) -> None:
     @lab.command(name, help=text)
     @click.argument("node")
     @_directory
@@ -210,7 +259,11 @@ _one_node(
 )
 _one_node("pause", "Freeze every process of a node.", lambda made, node: made.pause(node))
 _one_node("resume", "Let a paused node continue.", lambda made, node: made.resume(node))
-_one_node("cut", "Let no packet to or from a node (needs root).", lambda made, node: made.cut(node))
+_one_node(
+    "cut",
+    "Let no packet to or from a node (needs root, except with --vms).",
+    lambda made, node: made.cut(node),
+)
 _one_node("heal", "Undo a cut.", lambda made, node: made.heal(node))
 
 
@@ -222,7 +275,8 @@ _one_node("heal", "Undo a cut.", lambda made, node: made.heal(node))
 def exec_command(ctx: click.Context, node: str, command: tuple[str, ...], directory: Path | None) -> None:
     """Run a command with SWARMLET_HOST set to a node: lab exec manager2 -- swarmlet node ls
 
-    Where nodes are hosts, it runs on the host, with DOCKER_HOST set to its engine.
+    Where nodes are hosts, it runs on the host, with DOCKER_HOST set to its engine. On a virtual
+    machine it runs as root.
     """
     # With these settings, click also passes on the "--" before the command.
     command = command[1:] if command[0] == "--" else command
@@ -239,7 +293,7 @@ def exec_command(ctx: click.Context, node: str, command: tuple[str, ...], direct
 
 @lab.group()
 def image() -> None:
-    """Images for the engines of a lab of hosts."""
+    """Images for the engines of a lab of hosts or virtual machines."""
 
 
 @image.command("load")
@@ -261,11 +315,7 @@ def image_load(file: Path, name: str, directory: Path | None) -> None:
 @_directory
 def logs(node: str, follow: bool, tail: int | None, directory: Path | None) -> None:
     """Print what a node's daemon logged."""
-    path = _load(directory).layout.node(node).log
-    if not path.exists():
-        raise click.ClickException(f"{node} was never started")
-    command = ["tail", "-n", "+1" if tail is None else str(tail), *(["-F"] if follow else []), str(path)]
-    subprocess.run(command, check=False)
+    subprocess.run(_load(directory).log_command(node, follow=follow, tail=tail), check=False)
 
 
 @lab.command()
@@ -277,9 +327,19 @@ def logs(node: str, follow: bool, tail: int | None, directory: Path | None) -> N
     help="Run tasks as containers or as processes",
 )
 @click.option("--keep", is_flag=True, help="Leave the cluster running at the end")
+@_vm_options
 @_directory
-def demo(runtime: str, keep: bool, directory: Path | None) -> None:
-    """Watch a cluster keep its service up while its nodes are killed; takes about a minute."""
+@click.pass_context
+def demo(ctx: click.Context, runtime: str, keep: bool, vms: bool, image: str, directory: Path | None) -> None:
+    """Watch a cluster keep its service up while its nodes are killed.
+
+    It takes about a minute, and longer with --vms.
+    """
+    _check_vm_options(ctx)
+    if vms:
+        from swarmlet.lab.vms import demo as vm_story
+
+        raise SystemExit(vm_story.run(directory and directory.absolute(), image=image, keep=keep))
     from swarmlet.lab import demo as story
 
     raise SystemExit(asyncio.run(story.run(directory and directory.absolute(), runtime=runtime, keep=keep)))
@@ -291,21 +351,28 @@ def _place(directory: Path | None) -> Path:
     return (directory or default_directory()).absolute()
 
 
-def _load(directory: Path | None) -> Lab:
+def _load(directory: Path | None) -> AnyLab:
+    from swarmlet.lab.layout import load
+
+    layout = load(_place(directory))
+    if layout.vms:
+        from swarmlet.lab.vms.cluster import VmLab
+
+        return VmLab(layout)
     from swarmlet.lab.cluster import Lab
 
-    return Lab.load(_place(directory))
+    return Lab(layout)
 
 
-def _known(made: Lab, names: tuple[str, ...]) -> tuple[str, ...]:
+def _known(made: AnyLab, names: tuple[str, ...]) -> tuple[str, ...]:
     """Checks all names before anything is done to the first node."""
     for name in names:
         made.layout.node(name)
     return names
 
 
-def _print_next_steps(made: Lab, seconds: float, directory: Path | None) -> None:
-    from swarmlet.lab.example import suggestion
+def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> None:
+    from swarmlet.lab.example import PUBLISHED_PORT, suggestion
 
     managers = len(made.layout.managers)
     workers = len(made.layout.nodes) - managers
@@ -314,7 +381,13 @@ def _print_next_steps(made: Lab, seconds: float, directory: Path | None) -> None
         size += f", {counted(workers, 'worker')}"
     option = f" --dir {shlex.quote(str(made.layout.directory))}" if directory else ""
     click.echo(f"{size} ready in {seconds:.1f} s ({made.layout.runtime} runtime, {made.layout.directory})\n")
-    if made.layout.hosts and made.layout.runtime == "docker":
+    address, port = made.layout.nodes[-1].address, PUBLISHED_PORT
+    if made.layout.vms:
+        from swarmlet.lab.vms.resources import LOOPBACK, free_ports
+
+        address, port = LOOPBACK, next(free_ports(PUBLISHED_PORT))
+        click.echo(f"The nodes are virtual machines. Their published ports answer at {LOOPBACK}.")
+    elif made.layout.hosts and made.layout.runtime == "docker":
         click.echo("The engines reach no registry: `swarmlet lab image load FILE` gives them an image.")
     elif made.layout.runtime == "docker":
         click.echo(
@@ -325,8 +398,8 @@ def _print_next_steps(made: Lab, seconds: float, directory: Path | None) -> None
     for line in (
         f'eval "$(swarmlet lab env{option})"',
         "swarmlet node ls",
-        shlex.join(["swarmlet", *suggestion(made.layout.runtime)]),
-        f"curl http://{made.layout.nodes[-1].address}:8080/",
+        shlex.join(["swarmlet", *suggestion(made.layout.runtime, port)]),
+        f"curl http://{address}:{port}/",
         f"swarmlet lab kill{option} {made.layout.nodes[-1].name}",
         f"swarmlet lab down{option}",
     ):

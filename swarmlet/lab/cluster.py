@@ -1,4 +1,4 @@
-"""The lab as a whole: creates it, makes nodes fail, reports its state, and removes it without a trace.
+"""The lab as a whole: creates it, makes nodes fail, and removes it without a trace.
 
 A `Lab` holds no state beside its layout: processes, cuts and the cluster's own view are looked up
 each time, so any number of commands can work on one lab.
@@ -10,18 +10,15 @@ import asyncio
 import contextlib
 import fcntl
 import json
-import os
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -34,6 +31,7 @@ from swarmlet.lab import layout as layouts
 from swarmlet.lab.backends import SeparateHosts, SharedMachine
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import Layout, NodeLayout
+from swarmlet.lab.view import ClusterView
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url
 from swarmlet.runtime.task_files import TaskFiles
@@ -45,27 +43,11 @@ T = TypeVar("T")
 STOP_TIMEOUT_SECONDS = 120.0
 UP_TIMEOUT_SECONDS = 60.0
 """For each step in making a lab: all nodes start at once, and may have to compile their code first."""
-READY_TIMEOUT_SECONDS = 20.0
-VIEW_TIMEOUT_SECONDS = 1.5
-"""How long one manager may take to answer."""
-_POLL_SECONDS = 0.1
-_LOG_LINES = 12
 
 
-@dataclass(frozen=True)
-class NodeStatus:
-    name: str
-    host: str
-    address: str
-    role: str
-    state: str
-    """"killed", "paused" or "cut" if the lab did that, else the leader's view: "Ready", "Down", ..."""
-    leader: bool = False
-
-
-class Lab:
+class Lab(ClusterView):
     def __init__(self, layout: Layout) -> None:
-        self.layout = layout
+        super().__init__(layout)
         self.backend = SeparateHosts(layout) if layout.hosts else SharedMachine(layout)
 
     @classmethod
@@ -74,9 +56,6 @@ class Lab:
         return cls(layouts.load(directory))
 
     # ---- one node --------------------------------------------------------
-
-    def connect(self, name: str) -> NodeClient:
-        return NodeClient(self.layout.node(name).socket)
 
     def pids(self, name: str) -> frozenset[int]:
         """Every live process of the node: its daemon, its tasks, and its engine if it has one of its own."""
@@ -93,6 +72,9 @@ class Lab:
             node.name: frozenset(pid for pid, words in running if str(node.socket).encode() in words)
             for node in self.layout.nodes
         }
+
+    def _cut_nodes(self) -> frozenset[str]:
+        return self.backend.cut_nodes()
 
     async def start(self, name: str, *, address: str = "") -> None:
         """Starts a node that is not running, at another `address` if given; returns when its daemon answers.
@@ -174,6 +156,13 @@ class Lab:
             environment[layouts.LAB_VARIABLE] = str(self.layout.directory)
         return self.backend.enter(node, command), environment
 
+    def log_command(self, name: str, *, follow: bool, tail: int | None) -> list[str]:
+        """The command line that prints the log of the node's daemon. Raises FailedPrecondition."""
+        path = self.layout.node(name).log
+        if not path.exists():
+            raise FailedPrecondition(f"{name} was never started")
+        return ["tail", "-n", "+1" if tail is None else str(tail), *(["-F"] if follow else []), str(path)]
+
     def load_image(self, file: Path, name: str) -> None:
         """Loads an image into every host's engine, and later into those that start later; blocking.
 
@@ -187,87 +176,6 @@ class Lab:
             raise FailedPrecondition("the lab's hosts have no engine: their tasks are programs, not images")
         images.keep(file, name, self.layout.directory / images.DIRECTORY)
         self.backend.load_images()
-
-    # ---- the cluster's view ----------------------------------------------
-
-    def live_managers(self) -> list[NodeLayout]:
-        """The nodes laid out as managers whose daemon runs and is not frozen; blocking."""
-        live = self._live()
-        return [node for node in self.layout.managers if node.name in live]
-
-    def _live(self) -> frozenset[str]:
-        return frozenset(
-            name
-            for name, pids in self._daemons().items()
-            if any(not processes.is_stopped(pid) for pid in pids)
-        )
-
-    async def view(self) -> tuple[str, dict[str, pb.Node]]:
-        """The cluster's view of its nodes, by name, and the leader's name, "" if it has none.
-
-        The leader's own view if possible, else that of any manager that answers; raises Unavailable
-        when none does. Dead nodes cause no delay.
-        """
-        live, cut = await asyncio.to_thread(lambda: (self._live(), self.backend.cut_nodes()))
-        managers = [node for node in self.layout.managers if node.name in live]
-        requested = [node for node in managers if node.name not in cut] or managers
-        responses = await asyncio.gather(*(self._send_request(node) for node in requested))
-        heard = [response for response in responses if response is not None]
-        if not heard:
-            raise Unavailable("no manager of the lab answers; `swarmlet lab status` shows its nodes")
-        info, nodes = next((each for each in heard if each[0].node_id == each[0].leader_id), heard[0])
-        by_id = {node.node_id: node.name for node in self.layout.nodes if node.node_id}
-        named = {by_id[node.id]: node for node in nodes if node.id in by_id}
-        # Others may not have noticed yet that their leader is dead.
-        leader = by_id.get(info.leader_id, "")
-        return leader if leader in live else "", named
-
-    async def leader(self) -> str:
-        """The leader's name; raises Unavailable when no leader answers."""
-        name, _ = await self.view()
-        if not name:
-            raise Unavailable("the lab has no leader right now")
-        return name
-
-    async def statuses(self) -> list[NodeStatus]:
-        """The state of every node. Works whichever nodes are dead."""
-        leader = ""
-        known: dict[str, pb.Node] = {}
-        with contextlib.suppress(Unavailable):
-            leader, known = await self.view()
-        daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self.backend.cut_nodes()))
-        return [
-            self._status(node, daemons[node.name], known.get(node.name), leader, cut)
-            for node in self.layout.nodes
-        ]
-
-    async def wait_ready(self, names: Iterable[str], *, timeout: float = READY_TIMEOUT_SECONDS) -> None:
-        """Returns when all of `names` are Ready, and the managers among them Reachable.
-
-        Raises Unavailable after `timeout` seconds, naming the missing nodes.
-        """
-        desired = set(names)
-        missing = ", ".join(sorted(desired))
-        try:
-            async with asyncio.timeout(timeout):
-                async for leader, nodes in self._views():
-                    late = [name for name in sorted(desired) if not _is_ready(nodes.get(name))]
-                    if not late and leader:
-                        return
-                    missing = ", ".join(late) or "a leader"
-        except TimeoutError:
-            raise Unavailable(f"not ready after {timeout:.0f} s: {missing}") from None
-
-    async def wait_state(self, name: str, state: pb.NodeState.ValueType, *, timeout: float) -> None:
-        """Returns when the leader sees the node in `state`; raises Unavailable after `timeout` seconds."""
-        try:
-            async with asyncio.timeout(timeout):
-                async for leader, nodes in self._views():
-                    if leader and name in nodes and nodes[name].status.state == state:
-                        return
-        except TimeoutError:
-            desired = pb.NodeState.Name(state)
-            raise Unavailable(f"{name} is not {desired} after {timeout:.0f} s") from None
 
     # ---- making it -------------------------------------------------------
 
@@ -300,9 +208,7 @@ class Lab:
 
     async def _spawn(self, node: NodeLayout) -> subprocess.Popen[bytes] | None:
         node.directory.mkdir(mode=0o700, exist_ok=True)
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("SWARMLET_")}
-        environment[layouts.LAB_VARIABLE] = str(self.layout.directory)
-        environment[layouts.NODE_VARIABLE] = str(node.directory)
+        environment = layouts.marked_environment(self.layout.directory, node.directory)
         # No public authority can reach a lab.
         environment["SWARMLET_ACME_DIRECTORY"] = "none"
         command = daemon_command(
@@ -318,7 +224,8 @@ class Lab:
                 await asyncio.wait({response, end}, return_when=asyncio.FIRST_COMPLETED)
                 if end.done() and not response.done():
                     raise FailedPrecondition(
-                        f"the daemon of {node.name} ended with status {end.result()}{_log_end(node.log)}"
+                        f"the daemon of {node.name} ended with status {end.result()}"
+                        f"{processes.log_end(node.log)}"
                     )
                 await self._with_log(node, response)
             finally:
@@ -340,47 +247,7 @@ class Lab:
         try:
             return await call
         except SwarmletError as error:
-            raise type(error)(f"{node.name}: {error.message}{_log_end(node.log)}") from error
-
-    async def _send_request(self, node: NodeLayout) -> tuple[pb.SwarmInfoResponse, list[pb.Node]] | None:
-        try:
-            async with NodeClient(node.socket) as client:
-                info, nodes = await asyncio.gather(
-                    client.info(timeout=VIEW_TIMEOUT_SECONDS), client.nodes(timeout=VIEW_TIMEOUT_SECONDS)
-                )
-        except SwarmletError:  # without a leader, in no swarm, or just ending
-            return None
-        return info, nodes
-
-    async def _views(self) -> AsyncIterator[tuple[str, dict[str, pb.Node]]]:
-        """Polls the cluster's view: leadership and reachability are in no table that could be watched."""
-        while True:
-            with contextlib.suppress(Unavailable):
-                yield await self.view()
-            await asyncio.sleep(_POLL_SECONDS)
-
-    def _status(
-        self,
-        node: NodeLayout,
-        daemon: frozenset[int],
-        known: pb.Node | None,
-        leader: str,
-        cut: frozenset[str],
-    ) -> NodeStatus:
-        if not daemon:
-            state = "killed"
-        elif all(processes.is_stopped(pid) for pid in daemon):
-            state = "paused"
-        elif node.name in cut:
-            state = "cut"
-        elif known is None:
-            state = "Unknown"
-        else:
-            state = word_of(pb.NodeState, known.status.state).capitalize()
-        role = node.role
-        if known is not None:
-            role = word_of(pb.NodeRole, known.spec.role)
-        return NodeStatus(node.name, node.host, node.address, role, state, node.name == leader)
+            raise type(error)(f"{node.name}: {error.message}{processes.log_end(node.log)}") from error
 
 
 async def up(
@@ -398,6 +265,22 @@ async def up(
     `directory` has a lab or other files.
     """
     directory = directory.absolute()
+    require_empty(directory)
+    root = root and root.absolute()
+    chosen = backends.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime)
+    layout = layouts.plan(
+        directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
+    )
+    if root is not None:
+        await asyncio.to_thread(rootfs.prepare, root)
+    lab = Lab(layout)
+    with creating(layout):
+        await lab.form_swarm()
+    return lab
+
+
+def require_empty(directory: Path) -> None:
+    """Raises FailedPrecondition when `directory` has a lab or other files."""
     if layouts.exists(directory) or processes.marked(layouts.lab_marker(directory)):
         raise FailedPrecondition(
             f"there is a lab in {directory} already; `swarmlet lab down` ends it, --dir chooses another place"
@@ -406,26 +289,22 @@ async def up(
         raise FailedPrecondition(
             f"{directory} is not empty and holds no lab; choose an empty directory with --dir"
         )
-    root = root and root.absolute()
-    chosen = backends.runtime_of_hosts(runtime, root) if hosts else chosen_runtime(runtime)
-    layout = layouts.plan(
-        directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
-    )
-    if root is not None:
-        await asyncio.to_thread(rootfs.prepare, root)
+
+
+@contextlib.contextmanager
+def creating(layout: Layout) -> Iterator[None]:
+    """Stores the layout and locks the lab. If the block fails, removes the lab and raises the reason."""
     try:
-        make_directory(directory, 0o700)
-        with exclusive(directory):
+        make_directory(layout.directory, 0o700)
+        with exclusive(layout.directory):
             layout.save()
-            lab = Lab(layout)
             try:
-                await lab.form_swarm()
+                yield
             except BaseException as error:
-                clear(directory)
+                clear(layout.directory)
                 raise _first(error) from error
     except OSError as error:
-        raise FailedPrecondition(f"cannot make a lab in {directory}: {error}") from error
-    return lab
+        raise FailedPrecondition(f"cannot make a lab in {layout.directory}: {error}") from error
 
 
 def down(directory: Path) -> None:
@@ -475,7 +354,7 @@ def present_node_ids(layout: Layout) -> set[str]:
 
 def _remove_containers(directory: Path) -> None:
     layout = _known_layout(directory)
-    if layout is None or layout.runtime != "docker" or layout.hosts:
+    if layout is None or layout.runtime != "docker" or layout.hosts or layout.vms:
         return
     # Daemons first: they would replace the containers.
     processes.kill_all(lambda: processes.marked(layouts.lab_marker(directory)))
@@ -568,18 +447,6 @@ def daemon_command(
     if runtime == "docker":
         options["--docker-host"] = engine_url
     return [*program(root), "daemon", *(word for pair in options.items() for word in pair)]
-
-
-def _log_end(path: Path) -> str:
-    tail = processes.log_tail(path, _LOG_LINES)
-    return "\nlast lines of its log:\n  " + "\n  ".join(tail) if tail else ""
-
-
-def _is_ready(node: pb.Node | None) -> bool:
-    if node is None or node.status.state != pb.NODE_STATE_READY or node.description.HasField("departure"):
-        return False
-    manages = node.spec.role == pb.NODE_ROLE_MANAGER
-    return not manages or node.manager_status.reachability == pb.REACHABILITY_REACHABLE
 
 
 def _first(error: BaseException) -> BaseException:

@@ -8,19 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import re
-import shlex
 import ssl
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from time import monotonic
 
 import aiohttp
-from rich.console import Console
-from rich.markup import escape
-from rich.table import Table
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
@@ -30,6 +24,7 @@ from swarmlet.lab import layout as layouts
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator, fetch
+from swarmlet.lab.show import Show, run_swarmlet, say_kept, take_down
 from swarmlet.util.task_set import cancel
 
 SERVICE = "web"
@@ -38,7 +33,6 @@ REQUESTS_PER_SECOND = 100
 CONVERGE_TIMEOUT_SECONDS = 60.0
 WRITE_TIMEOUT_SECONDS = 15.0
 _POLL_SECONDS = 0.05
-_PASSING = re.compile(r"overall progress: |\d+/\d+: |verify: Waiting ")
 
 
 async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
@@ -59,13 +53,11 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
         show.holds("the demo ran to its end", False, error.message)
     finally:
         if not keep:
-            await _down(show, place, chosen)
+            await asyncio.to_thread(take_down, show, place, chosen)
     if may_use_engines and not show.broken and await asyncio.to_thread(_can_route):
         await _route(show)
     if keep:
-        show.report(
-            f"the lab is still up in {place}; end it with: {shlex.join(['swarmlet', 'lab', 'down', *chosen])}"
-        )
+        say_kept(show, place, chosen)
     show.end(monotonic() - began)
     return 1 if show.broken else 0
 
@@ -92,16 +84,6 @@ async def _up(show: Show, place: Path, runtime: str, chosen: list[str]) -> Lab:
     show.time("cluster of three managers ready", monotonic() - began)
     show.holds("every node is Ready, every manager Reachable", True)
     return lab
-
-
-async def _down(show: Show, place: Path, chosen: list[str]) -> None:
-    if not layouts.exists(place):
-        return
-    show.chapter("Down: nothing stays behind")
-    show.command(["swarmlet", "lab", "down", *chosen])
-    await asyncio.to_thread(cluster.down, place)
-    left = cluster.traces(place)
-    show.holds("no process, socket, rule or file of it is left", not left, ", ".join(left))
 
 
 def _can_route() -> bool:
@@ -134,16 +116,16 @@ async def _route(show: Show) -> None:
 async def _serve_route(show: Show, lab: Lab) -> None:
     image = await asyncio.to_thread(router_image.load, lab, router_image.find_program())
     image_and_command = await asyncio.to_thread(example.prepare_hosts, lab.load_image)
-    await _swarmlet(show, lab, "swarm", "update", "--router-image", image)
+    await run_swarmlet(show, lab, "swarm", "update", "--router-image", image)
     began = monotonic()
-    await _swarmlet(
+    await run_swarmlet(
         show,
         lab,
         *("service", "create", "--name", SERVICE, "--route", f"{ROUTE}:{example.TARGET_PORT}"),
         *("--env", "VERSION=1", "--update-monitor", "1s", "--no-resolve-image", *image_and_command),
     )
     show.time("route served by HTTPS", monotonic() - began)
-    await _swarmlet(show, lab, "route", "ls")
+    await run_swarmlet(show, lab, "route", "ls")
     (node,) = lab.layout.nodes
     async with lab.connect(node.name) as client:
         got = await result_or_raise(
@@ -305,7 +287,7 @@ class Story:
         return f"http://{self._lab.layout.node(name).address}:{example.PUBLISHED_PORT}/"
 
     async def _swarmlet(self, *words: str) -> None:
-        await _swarmlet(self._show, self._lab, *words)
+        await run_swarmlet(self._show, self._lab, *words)
 
     async def _request_leader(self) -> NodeClient:
         return self._lab.connect(await self._lab.leader())
@@ -379,87 +361,3 @@ class Story:
         if not done:
             raise FailedPrecondition(f"no write was accepted within {WRITE_TIMEOUT_SECONDS:.0f} s")
         return took
-
-
-async def _swarmlet(show: Show, lab: Lab, *words: str) -> None:
-    """Runs a command as shown, against a live manager."""
-    show.command(["swarmlet", *words])
-    host = lab.live_managers()[0].host
-    process = await asyncio.create_subprocess_exec(
-        *cluster.program(),
-        *words,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-        env={**os.environ, "SWARMLET_HOST": host},
-    )
-    output, _ = await process.communicate()
-    show.output(_without_progress(output.decode(errors="replace")))
-    if process.returncode != 0:
-        raise FailedPrecondition(f"`swarmlet {words[0]} {words[1]}` ended with status {process.returncode}")
-
-
-def _without_progress(output: str) -> str:
-    """What a terminal would show at the end: without the lines that are overwritten there."""
-    lines = output.splitlines()
-    passing = [line for line in lines if _PASSING.match(line)]
-    last = [line for line in passing if line.startswith("overall")][-1:]
-    return "\n".join(line for line in lines if line not in passing or line in last)
-
-
-class Show:
-    """The output: headings, commands, findings, and the table at the end."""
-
-    def __init__(self) -> None:
-        self._console = Console(highlight=False, soft_wrap=True)
-        self._chapter = 0
-        self.times: list[tuple[str, str]] = []
-        self.broken: list[str] = []
-        """Claims that did not hold, in order."""
-
-    def title(self, text: str) -> None:
-        self._console.rule(f"[bold]{escape(text)}")
-
-    def chapter(self, text: str) -> None:
-        self._chapter += 1
-        self._console.print(f"\n[bold cyan]{self._chapter}. {escape(text)}")
-
-    def report(self, text: str) -> None:
-        self._console.print(f"   {escape(text)}")
-
-    def command(self, words: Sequence[str]) -> None:
-        self._console.print(f"   [bold]$ {escape(shlex.join(words))}")
-
-    def output(self, text: str) -> None:
-        for line in text.rstrip().splitlines():
-            self._console.print(f"     [dim]{escape(line)}")
-
-    def holds(self, what: str, true: bool, otherwise: str = "") -> None:
-        """Shows a checked claim of the demo, and records it if it does not hold."""
-        if true:
-            self._console.print(f"   [green]✓[/] {escape(what)}")
-        else:
-            text = f"{what}: {otherwise}" if otherwise else what
-            self._console.print(f"   [bold red]✗ {escape(text)}")
-            self.broken.append(text)
-
-    def time(self, what: str, seconds: float) -> None:
-        self.times.append((what, f"{seconds:.2f} s"))
-
-    def figure(self, what: str, value: str) -> None:
-        self.times.append((what, value))
-
-    def end(self, seconds: float) -> None:
-        table = Table(title="What it took", title_justify="left", show_header=False)
-        table.add_column()
-        table.add_column(justify="right")
-        for what, value in self.times:
-            table.add_row(escape(what), escape(value))
-        self._console.print()
-        self._console.print(table)
-        if self.broken:
-            self._console.print(f"[bold red]{len(self.broken)} of the claims did not hold:")
-            for text in self.broken:
-                self._console.print(f"   [red]✗ {escape(text)}")
-        else:
-            self._console.print(f"[bold green]Everything held. {seconds:.0f} s in all.")

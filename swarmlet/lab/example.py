@@ -34,13 +34,13 @@ _BUSYBOX_SERVER = (
 _APPLETS = ("sh", "httpd", "sleep", "mkdir", "echo", "cat", "ls", "env", "hostname", "wget", "true")
 
 
-def suggestion(runtime: str) -> list[str]:
+def suggestion(runtime: str, port: int = PUBLISHED_PORT) -> list[str]:
     """Arguments for `swarmlet` that a new user can paste."""
     create = ["service", "create", "--name", "web", "--replicas", "3"]
     if runtime == "docker":
-        return [*create, "--publish", f"{PUBLISHED_PORT}:80", "nginx:alpine"]
+        return [*create, "--publish", f"{port}:80", "nginx:alpine"]
     server = [python(), "-m", "http.server", "--bind", "{{.Task.Address}}", str(TARGET_PORT)]
-    return [*create, "--publish", f"{PUBLISHED_PORT}:{TARGET_PORT}", "web", *server]
+    return [*create, "--publish", f"{port}:{TARGET_PORT}", "web", *server]
 
 
 def prepare(runtime: str, directory: Path) -> list[str]:
@@ -80,12 +80,12 @@ def image() -> str:
     return _FALLBACK_IMAGE
 
 
-def prepare_hosts(load_image: Callable[[Path, str], None]) -> list[str]:
-    """Loads the image into a lab of hosts, and returns what `prepare` does.
+def prepare_hosts(load_image: Callable[[Path, str], None], busybox: Path | None = None) -> list[str]:
+    """Loads the image into a lab of hosts or virtual machines, and returns what `prepare` does.
 
-    Needs `static_busybox`. Blocking.
+    Needs a static `busybox`, by default that of `static_busybox`. Blocking.
     """
-    binary = static_busybox()
+    binary = busybox or static_busybox()
     assert binary is not None
     with tempfile.NamedTemporaryFile() as file:
         _write_root_file_system(binary, Path(file.name))

@@ -43,8 +43,12 @@ SWITCH = "switch"
 _HOST_NETWORKS = IPv4Network("192.168.128.0/17")
 _HOST_NETWORK_PREFIX = 24
 
+VMS = "vms"
+"""The directory of what the virtual machines of a lab share."""
+_EMULATION_SLOWDOWN = 10
+
 _LAYOUT_FILE = "lab.json"
-_OWN_FILES = (_LAYOUT_FILE, f"{_LAYOUT_FILE}.new", "lock", "web.py", f"{SWITCH}.log", "images")
+_OWN_FILES = (_LAYOUT_FILE, f"{_LAYOUT_FILE}.new", "lock", "web.py", f"{SWITCH}.log", "images", VMS)
 _NODE_NAME = re.compile(r"(manager|worker)[1-9][0-9]*")
 
 
@@ -57,6 +61,9 @@ class NodeLayout:
     directory: Path
     node_id: str = ""
     """Empty until the node is part of the swarm."""
+    ssh_port: int = 0
+    dashboard_port: int = 0
+    """The ports of 127.0.0.1 that lead to a virtual machine; 0 for other nodes."""
 
     @property
     def socket(self) -> Path:
@@ -98,6 +105,14 @@ class Layout:
     """Whether every node has namespaces and an engine of its own."""
     root: Path | None = None
     """The root file system of hosts, if it is not the machine's."""
+    vms: bool = False
+    """Whether every node is a virtual machine."""
+    emulated: bool = False
+
+    @property
+    def slowdown(self) -> int:
+        """The factor for timeouts and polling intervals: an emulated processor is that much slower."""
+        return _EMULATION_SLOWDOWN if self.emulated else 1
 
     @property
     def id(self) -> str:
@@ -119,9 +134,8 @@ class Layout:
         """Writes the layout whole or not at all."""
         nodes = [{**asdict(node), "directory": str(node.directory)} for node in self.nodes]
         root = str(self.root) if self.root else ""
-        text = json.dumps(
-            {"runtime": self.runtime, "hosts": self.hosts, "root": root, "nodes": nodes}, indent=1
-        )
+        kind = {"hosts": self.hosts, "root": root, "vms": self.vms, "emulated": self.emulated}
+        text = json.dumps({"runtime": self.runtime, **kind, "nodes": nodes}, indent=1)
         fresh = self.directory / f"{_LAYOUT_FILE}.new"
         fresh.write_text(text)
         fresh.replace(self.directory / _LAYOUT_FILE)
@@ -138,6 +152,12 @@ def lab_marker(directory: Path) -> bytes:
 
 def node_marker(directory: Path) -> bytes:
     return f"{NODE_VARIABLE}={directory}".encode()
+
+
+def marked_environment(lab: Path, node: Path) -> dict[str, str]:
+    """This process's environment without Swarmlet's settings, and with the markers of both directories."""
+    inherited = {key: value for key, value in os.environ.items() if not key.startswith("SWARMLET_")}
+    return {**inherited, LAB_VARIABLE: str(lab), NODE_VARIABLE: str(node)}
 
 
 def default_directory() -> Path:
@@ -169,7 +189,8 @@ def load(directory: Path) -> Layout:
         if len({node.address for node in nodes}) < len(nodes):
             raise ValueError("two nodes have one address")
         root = Path(raw["root"]) if raw.get("root") else None
-        return Layout(directory, raw["runtime"], nodes, raw.get("hosts", False), root)
+        flags = {name: raw.get(name, False) for name in ("hosts", "vms", "emulated")}
+        return Layout(directory, raw["runtime"], nodes, root=root, **flags)
     except (ValueError, KeyError, TypeError) as error:
         raise FailedPrecondition(
             f"{path} is not a lab's layout ({error}); "
@@ -185,9 +206,11 @@ def plan(
     runtime: str,
     hosts: bool = False,
     root: Path | None = None,
+    network: str = "",
 ) -> Layout:
     """Lays out a new lab without touching the disk.
 
+    `network` is the first three numbers of the nodes' addresses, by default those of a free network.
     Raises InvalidArgument for numbers or a directory that cannot work.
     """
     if managers < 1:
@@ -203,7 +226,8 @@ def plan(
             f"{directory} is too long: sockets in it would need paths of {longest} characters, "
             f"less than {SOCKET_PATH_MAX} work; choose a shorter --dir"
         )
-    network = _unrouted_network(directory) if hosts else _free_network(directory, len(names))
+    if not network:
+        network = _unrouted_network(directory) if hosts else _free_network(directory, len(names))
     nodes = [
         NodeLayout(name, name.rstrip("0123456789"), f"{network}.{i + 1}", directory / name)
         for i, name in enumerate(names)

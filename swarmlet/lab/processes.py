@@ -2,18 +2,23 @@
 
 A node's daemon and all its tasks inherit the marker, also tasks that outlived their
 daemon. A task that has cleared its environment is still found by the control group of
-its node, if there is one. Linux only: everything is read from /proc.
+its node, if there is one. Everything is read from /proc; on a Mac, which can only have
+a lab of virtual machines, through psutil.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+
+import psutil
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime import procfs
@@ -24,6 +29,10 @@ _ROUND_SECONDS = 0.02
 _LOADING_SECONDS = 0.001
 _ENVIRONMENT_END = 48
 """The position of its address in /proc/PID/stat, counted from the state; 0 until the program is loaded."""
+
+_LOG_LINES = 12
+_CONTROL = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_HAS_PROC = sys.platform == "linux"
 
 _children: dict[int, subprocess.Popen[bytes]] = {}
 """Daemons that this process started: they must be waited for, or stay zombies until it ends."""
@@ -48,6 +57,17 @@ def values_of(variable: str, marker: bytes) -> frozenset[str]:
 
 def each_with(file: str) -> Iterator[tuple[int, list[bytes]]]:
     """The pids of all live processes, with the texts in that file of /proc: "cmdline" or "environ"."""
+    return _each_in_proc(file) if _HAS_PROC else _each_by_psutil(file)
+
+
+def _each_by_psutil(file: str) -> Iterator[tuple[int, list[bytes]]]:
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):  # ended meanwhile, or another user's
+            words = process.cmdline() if file == "cmdline" else map("=".join, process.environ().items())
+            yield process.pid, [os.fsencode(word) for word in words]
+
+
+def _each_in_proc(file: str) -> Iterator[tuple[int, list[bytes]]]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with contextlib.suppress(OSError):  # ended meanwhile, or another user's
@@ -105,7 +125,12 @@ def state(pid: int) -> str:
 
 
 def is_stopped(pid: int) -> bool:
-    return state(pid) in ("T", "t")
+    if _HAS_PROC:
+        return state(pid) in ("T", "t")
+    try:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+    except psutil.Error:
+        return False
 
 
 def send(pids: Iterable[int], number: signal.Signals) -> None:
@@ -213,6 +238,12 @@ def log_tail(path: Path, lines: int) -> list[str]:
         return path.read_text(errors="replace").splitlines()[-lines:]
     except OSError:
         return []
+
+
+def log_end(path: Path) -> str:
+    """The last lines of a log as the end of an error's text, without the terminal's control sequences."""
+    tail = [_CONTROL.sub("", line) for line in log_tail(path, _LOG_LINES)]
+    return "\nlast lines of its log:\n  " + "\n  ".join(tail) if tail else ""
 
 
 def reap() -> None:

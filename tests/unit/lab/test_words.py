@@ -15,7 +15,9 @@ from swarmlet.lab import cli, cluster
 @pytest.fixture
 def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     node = SimpleNamespace(name="manager1", address="127.0.0.2", host="unix:///s")
-    layout = SimpleNamespace(managers=[node], nodes=[node], directory=tmp_path, runtime="docker", hosts=False)
+    layout = SimpleNamespace(
+        managers=[node], nodes=[node], directory=tmp_path, runtime="docker", hosts=False, vms=False
+    )
     lab = SimpleNamespace(layout=layout, live_managers=lambda: [node])
 
     async def up(*_: object, **__: object) -> SimpleNamespace:

@@ -1,0 +1,121 @@
+"""The output of the demos, and the steps that they share."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.lab import cluster
+from swarmlet.lab import layout as layouts
+from swarmlet.lab.view import ClusterView
+
+_PASSING = re.compile(r"overall progress: |\d+/\d+: |verify: Waiting ")
+
+
+class Show:
+    """The output: headings, commands, findings, and the table at the end."""
+
+    def __init__(self) -> None:
+        self._console = Console(highlight=False, soft_wrap=True)
+        self._chapter = 0
+        self.times: list[tuple[str, str]] = []
+        self.broken: list[str] = []
+        """Claims that did not hold, in order."""
+
+    def title(self, text: str) -> None:
+        self._console.rule(f"[bold]{escape(text)}")
+
+    def chapter(self, text: str) -> None:
+        self._chapter += 1
+        self._console.print(f"\n[bold cyan]{self._chapter}. {escape(text)}")
+
+    def report(self, text: str) -> None:
+        self._console.print(f"   {escape(text)}")
+
+    def command(self, words: Sequence[str]) -> None:
+        self._console.print(f"   [bold]$ {escape(shlex.join(words))}")
+
+    def output(self, text: str) -> None:
+        for line in text.rstrip().splitlines():
+            self._console.print(f"     [dim]{escape(line)}")
+
+    def holds(self, what: str, true: bool, otherwise: str = "") -> None:
+        """Shows a checked claim of the demo, and records it if it does not hold."""
+        if true:
+            self._console.print(f"   [green]✓[/] {escape(what)}")
+        else:
+            text = f"{what}: {otherwise}" if otherwise else what
+            self._console.print(f"   [bold red]✗ {escape(text)}")
+            self.broken.append(text)
+
+    def time(self, what: str, seconds: float) -> None:
+        self.times.append((what, f"{seconds:.2f} s"))
+
+    def figure(self, what: str, value: str) -> None:
+        self.times.append((what, value))
+
+    def end(self, seconds: float) -> None:
+        table = Table(title="What it took", title_justify="left", show_header=False)
+        table.add_column()
+        table.add_column(justify="right")
+        for what, value in self.times:
+            table.add_row(escape(what), escape(value))
+        self._console.print()
+        self._console.print(table)
+        if self.broken:
+            self._console.print(f"[bold red]{len(self.broken)} of the claims did not hold:")
+            for text in self.broken:
+                self._console.print(f"   [red]✗ {escape(text)}")
+        else:
+            self._console.print(f"[bold green]Everything held. {seconds:.0f} s in all.")
+
+
+def take_down(show: Show, place: Path, chosen: list[str]) -> None:
+    """Ends the lab if there is one, and checks that nothing is left. `chosen` is its --dir, if any."""
+    if not layouts.exists(place):
+        return
+    show.chapter("Down: nothing stays behind")
+    show.command(["swarmlet", "lab", "down", *chosen])
+    cluster.down(place)
+    left = cluster.traces(place)
+    show.holds("no process, socket, rule or file of it is left", not left, ", ".join(left))
+
+
+def say_kept(show: Show, place: Path, chosen: list[str]) -> None:
+    command = shlex.join(["swarmlet", "lab", "down", *chosen])
+    show.report(f"the lab is still up in {place}; end it with: {command}")
+
+
+async def run_swarmlet(show: Show, lab: ClusterView, *words: str) -> None:
+    """Runs a command as shown, against a live manager."""
+    show.command(["swarmlet", *words])
+    host = lab.live_managers()[0].host
+    process = await asyncio.create_subprocess_exec(
+        *cluster.program(),
+        *words,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, "SWARMLET_HOST": host},
+    )
+    output, _ = await process.communicate()
+    show.output(_without_progress(output.decode(errors="replace")))
+    if process.returncode != 0:
+        raise FailedPrecondition(f"`swarmlet {words[0]} {words[1]}` ended with status {process.returncode}")
+
+
+def _without_progress(output: str) -> str:
+    """What a terminal would show at the end: without the lines that are overwritten there."""
+    lines = output.splitlines()
+    passing = [line for line in lines if _PASSING.match(line)]
+    last = [line for line in passing if line.startswith("overall")][-1:]
+    return "\n".join(line for line in lines if line not in passing or line in last)

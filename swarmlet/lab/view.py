@@ -1,0 +1,175 @@
+"""The state of a lab's nodes, as its managers and this machine see it: the same for every kind of lab."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.errors import SwarmletError, Unavailable
+from swarmlet.lab import processes
+from swarmlet.lab.client import NodeClient
+from swarmlet.lab.layout import Layout, NodeLayout
+
+READY_TIMEOUT_SECONDS = 20.0
+VIEW_TIMEOUT_SECONDS = 1.5
+"""How long one manager may take to answer."""
+_POLL_SECONDS = 0.1
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    name: str
+    host: str
+    address: str
+    role: str
+    state: str
+    """"killed", "paused" or "cut" if the lab did that, else the leader's view: "Ready", "Down", ..."""
+    leader: bool = False
+
+
+class ClusterView(ABC):
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+
+    @abstractmethod
+    def _daemons(self) -> dict[str, frozenset[int]]:
+        """The processes of this machine that run each node's daemon, by the node's name."""
+
+    @abstractmethod
+    def _cut_nodes(self) -> frozenset[str]:
+        """The names of the nodes that are cut off."""
+
+    def connect(self, name: str) -> NodeClient:
+        return NodeClient(self.layout.node(name).socket)
+
+    def live_managers(self) -> list[NodeLayout]:
+        """The nodes laid out as managers whose daemon runs and is not frozen; blocking."""
+        live = self._live()
+        return [node for node in self.layout.managers if node.name in live]
+
+    def _live(self) -> frozenset[str]:
+        return frozenset(
+            name
+            for name, pids in self._daemons().items()
+            if any(not processes.is_stopped(pid) for pid in pids)
+        )
+
+    async def view(self) -> tuple[str, dict[str, pb.Node]]:
+        """The cluster's view of its nodes, by name, and the leader's name, "" if it has none.
+
+        The leader's own view if possible, else that of any manager that answers; raises Unavailable
+        when none does. Dead nodes cause no delay.
+        """
+        live, cut = await asyncio.to_thread(lambda: (self._live(), self._cut_nodes()))
+        managers = [node for node in self.layout.managers if node.name in live]
+        requested = [node for node in managers if node.name not in cut] or managers
+        responses = await asyncio.gather(*(self._send_request(node) for node in requested))
+        heard = [response for response in responses if response is not None]
+        if not heard:
+            raise Unavailable("no manager of the lab answers; `swarmlet lab status` shows its nodes")
+        info, nodes = next((each for each in heard if each[0].node_id == each[0].leader_id), heard[0])
+        by_id = {node.node_id: node.name for node in self.layout.nodes if node.node_id}
+        named = {by_id[node.id]: node for node in nodes if node.id in by_id}
+        # Others may not have noticed yet that their leader is dead.
+        leader = by_id.get(info.leader_id, "")
+        return leader if leader in live else "", named
+
+    async def leader(self) -> str:
+        """The leader's name; raises Unavailable when no leader answers."""
+        name, _ = await self.view()
+        if not name:
+            raise Unavailable("the lab has no leader right now")
+        return name
+
+    async def statuses(self) -> list[NodeStatus]:
+        """The state of every node. Works whichever nodes are dead."""
+        leader = ""
+        known: dict[str, pb.Node] = {}
+        with contextlib.suppress(Unavailable):
+            leader, known = await self.view()
+        daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self._cut_nodes()))
+        return [
+            self._status(node, daemons[node.name], known.get(node.name), leader, cut)
+            for node in self.layout.nodes
+        ]
+
+    async def wait_ready(self, names: Iterable[str], *, timeout: float = READY_TIMEOUT_SECONDS) -> None:
+        """Returns when all of `names` are Ready, and the managers among them Reachable.
+
+        Raises Unavailable after `timeout` seconds, naming the missing nodes.
+        """
+        desired = set(names)
+        missing = ", ".join(sorted(desired))
+        try:
+            async with asyncio.timeout(timeout):
+                async for leader, nodes in self._views():
+                    late = [name for name in sorted(desired) if not _is_ready(nodes.get(name))]
+                    if not late and leader:
+                        return
+                    missing = ", ".join(late) or "a leader"
+        except TimeoutError:
+            raise Unavailable(f"not ready after {timeout:.0f} s: {missing}") from None
+
+    async def wait_state(self, name: str, state: pb.NodeState.ValueType, *, timeout: float) -> None:
+        """Returns when the leader sees the node in `state`; raises Unavailable after `timeout` seconds."""
+        try:
+            async with asyncio.timeout(timeout):
+                async for leader, nodes in self._views():
+                    if leader and name in nodes and nodes[name].status.state == state:
+                        return
+        except TimeoutError:
+            desired = pb.NodeState.Name(state)
+            raise Unavailable(f"{name} is not {desired} after {timeout:.0f} s") from None
+
+    async def _send_request(self, node: NodeLayout) -> tuple[pb.SwarmInfoResponse, list[pb.Node]] | None:
+        timeout = VIEW_TIMEOUT_SECONDS * self.layout.slowdown
+        try:
+            async with NodeClient(node.socket) as client:
+                info, nodes = await asyncio.gather(
+                    client.info(timeout=timeout), client.nodes(timeout=timeout)
+                )
+        except SwarmletError:  # without a leader, in no swarm, or just ending
+            return None
+        return info, nodes
+
+    async def _views(self) -> AsyncIterator[tuple[str, dict[str, pb.Node]]]:
+        """Polls the cluster's view: leadership and reachability are in no table that could be watched."""
+        while True:
+            with contextlib.suppress(Unavailable):
+                yield await self.view()
+            await asyncio.sleep(_POLL_SECONDS * self.layout.slowdown)
+
+    def _status(
+        self,
+        node: NodeLayout,
+        daemon: frozenset[int],
+        known: pb.Node | None,
+        leader: str,
+        cut: frozenset[str],
+    ) -> NodeStatus:
+        if not daemon:
+            state = "killed"
+        elif all(processes.is_stopped(pid) for pid in daemon):
+            state = "paused"
+        elif node.name in cut:
+            state = "cut"
+        elif known is None:
+            state = "Unknown"
+        else:
+            state = word_of(pb.NodeState, known.status.state).capitalize()
+        role = node.role
+        if known is not None:
+            role = word_of(pb.NodeRole, known.spec.role)
+        return NodeStatus(node.name, node.host, node.address, role, state, node.name == leader)
+
+
+def _is_ready(node: pb.Node | None) -> bool:
+    if node is None or node.status.state != pb.NODE_STATE_READY or node.description.HasField("departure"):
+        return False
+    manages = node.spec.role == pb.NODE_ROLE_MANAGER
+    return not manages or node.manager_status.reachability == pb.REACHABILITY_REACHABLE

@@ -1,0 +1,167 @@
+"""The operations of `Lab` for nodes that are virtual machines.
+
+A machine's daemon answers at the same socket as any other node's, through the forwarder. Like `Lab`, this
+holds no state: a machine is found by the marker of its QEMU.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.lab import engines, images, processes
+from swarmlet.lab import layout as layouts
+from swarmlet.lab.locks import locked
+from swarmlet.lab.view import ClusterView
+from swarmlet.lab.vms import qemu, resources
+from swarmlet.lab.vms.machine import Machine
+from swarmlet.lab.vms.switch import Switch
+
+_DAEMON_TIMEOUT_SECONDS = 60.0
+# With its socket, or the next request would start the daemon again.
+_UNITS = "swarmlet.socket swarmlet.service"
+
+
+class VmLab(ClusterView):
+    def machine(self, name: str) -> Machine:
+        return Machine(self.layout, self.layout.node(name))
+
+    def connected_nodes(self) -> dict[str, frozenset[int]]:
+        """The pids of the machines that run, and are neither paused nor cut off, by name; blocking."""
+        cut = self._cut_nodes()
+        running = {name: pids for name, pids in self._daemons().items() if pids and name not in cut}
+        return {name: pids for name, pids in running.items() if not any(map(processes.is_stopped, pids))}
+
+    def start_forwarder(self) -> None:
+        """Starts the forwarder unless it runs; blocking."""
+        name = self.layout.directory / layouts.VMS / "forwarder"
+        if not processes.marked(layouts.node_marker(name)):
+            processes.spawn(
+                [sys.executable, "-m", "swarmlet.lab.vms.forwarder", str(self.layout.directory)],
+                log=name.with_suffix(".log"),
+                environment=layouts.marked_environment(self.layout.directory, name),
+                group=None,
+            )
+
+    async def await_daemon(self, name: str) -> pb.SwarmInfoResponse:
+        """Returns the daemon's description of itself as soon as it answers. Raises Unavailable."""
+        async with self.connect(name) as client:
+            return await client.info(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown, wait=True)
+
+    async def start(self, name: str, *, address: str = "") -> None:
+        """Boots a machine, or starts the daemon of one that runs; returns when the daemon answers.
+
+        Raises FailedPrecondition when the daemon runs already, or the machine cannot start.
+        """
+        if address:
+            raise InvalidArgument("--address does not apply to virtual machines")
+        machine = self.machine(name)
+        if await asyncio.to_thread(machine.pids):
+            await asyncio.to_thread(self._start_daemon, name)
+        else:
+            await asyncio.to_thread(self._power_on, machine)
+            await asyncio.to_thread(machine.await_boot)
+        await self.await_daemon(name)
+        await asyncio.to_thread(self._load_images, [name])
+
+    async def kill(self, name: str) -> None:
+        """Cuts the machine's power."""
+        await asyncio.to_thread(processes.kill_all, self.machine(name).pids)
+
+    async def stop_daemon(self, name: str) -> None:
+        """Has systemd stop the daemon; its tasks go on. `start` starts it again."""
+        await asyncio.to_thread(lambda: self._running(name).run(f"systemctl stop {_UNITS}"))
+
+    async def shut_down(self, name: str) -> None:
+        """Has systemd shut the machine down, which first lets the daemon move its tasks away."""
+        await asyncio.to_thread(lambda: self._running(name).shut_down())
+
+    async def pause(self, name: str) -> None:
+        """Freezes the whole machine. Its clock goes on."""
+        await asyncio.to_thread(lambda: processes.stop_all(self._powered(name).pids))
+
+    async def resume(self, name: str) -> None:
+        await asyncio.to_thread(lambda: processes.send(self._powered(name).pids(), signal.SIGCONT))
+        await asyncio.to_thread(self._load_images, [name])
+
+    async def cut(self, name: str) -> None:
+        """Cuts the machine off from the others. The lab's own commands still reach it."""
+        await asyncio.to_thread(Switch(self.layout).cut, self.layout.node(name))
+
+    async def heal(self, name: str) -> None:
+        await asyncio.to_thread(Switch(self.layout).heal, self.layout.node(name))
+
+    def command_on(self, name: str, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+        """The command line that runs `command` as root on the machine, and no variables."""
+        terminal = "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
+        return [*self._running(name).ssh_command(terminal), shlex.join(command)], {}
+
+    def log_command(self, name: str, *, follow: bool, tail: int | None) -> list[str]:
+        """The command line that prints the daemon's journal. Raises FailedPrecondition."""
+        journal = ["journalctl", "--unit=swarmlet", "--output=cat", "--no-pager"]
+        journal += [f"--lines={'all' if tail is None else tail}", *(["--follow"] if follow else [])]
+        return self.command_on(name, journal)[0]
+
+    def load_image(self, file: Path, name: str) -> None:
+        """Loads an image into every machine's engine, and later into those that start later; blocking.
+
+        Raises InvalidArgument or Unavailable.
+        """
+        images.keep(file, name, self.layout.directory / images.DIRECTORY)
+        self._load_images(sorted(self._live()))
+
+    def _daemons(self) -> dict[str, frozenset[int]]:
+        running = list(processes.each_with("environ"))
+        return {
+            node.name: frozenset(pid for pid, words in running if node.marker in words)
+            for node in self.layout.nodes
+        }
+
+    def _cut_nodes(self) -> frozenset[str]:
+        return Switch(self.layout).cut_nodes()
+
+    def _power_on(self, machine: Machine) -> None:
+        found = qemu.find()
+        resources.require_memory(1)
+        # After a reboot of the host, several commands at once would each start a switch and a forwarder.
+        with locked(self.layout.directory / layouts.VMS):
+            if machine.pids():
+                raise FailedPrecondition(f"{machine.node.name} is running already")
+            machine.power_on(found)
+            self.start_forwarder()
+
+    def _start_daemon(self, name: str) -> None:
+        machine = self._running(name)
+        self.start_forwarder()
+        machine.await_boot()
+        if machine.run(
+            f"systemctl is-active --quiet swarmlet.service && echo active || systemctl start {_UNITS}"
+        ):
+            raise FailedPrecondition(f"{name} is running already")
+
+    def _load_images(self, names: Sequence[str]) -> None:
+        directory = self.layout.directory / images.DIRECTORY
+        errors: list[str] = []
+        for machine in map(self.machine, names):
+            found = engines.load_missing(machine.engine_socket, directory, machine.node.directory)
+            errors += [f"{machine.node.name}: {error}" for error in found]
+        if errors:
+            raise Unavailable("\n".join(errors))
+
+    def _powered(self, name: str) -> Machine:
+        machine = self.machine(name)
+        if not machine.pids():
+            raise FailedPrecondition(f"{name} is not running; `swarmlet lab start {name}` starts it")
+        return machine
+
+    def _running(self, name: str) -> Machine:
+        machine = self._powered(name)
+        if any(map(processes.is_stopped, machine.pids())):
+            raise FailedPrecondition(f"{name} is paused; `swarmlet lab resume {name}` resumes it")
+        return machine

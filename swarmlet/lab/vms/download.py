@@ -1,0 +1,124 @@
+"""The image that machines boot: a file, or a download that is checked and cached. Blocking."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from pathlib import Path, PurePosixPath
+from urllib.parse import unquote, urljoin, urlsplit
+
+import requests
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.lab.locks import locked
+
+# Dated folders are removed after some months.
+_DEBIAN = "https://cloud.debian.org/images/cloud/trixie/latest/debian-13-genericcloud-{}.qcow2"
+_DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+_DIGEST_FILES = {"SHA512SUMS": "sha512", "SHA256SUMS": "sha256"}
+_TIMEOUT_SECONDS = 30.0
+_CHUNK_BYTES = 1 << 18
+_ADVICE = "Try again, or download the image yourself and give the file with --image."
+
+
+def debian_url(architecture: str) -> str:
+    """The address of Debian's cloud image for QEMU's architecture."""
+    return _DEBIAN.format(_DEBIAN_ARCHITECTURES[architecture])
+
+
+def cache_directory() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "swarmlet", "vms").absolute()
+
+
+def fetch(source: str, cache: Path) -> Path:
+    """Returns the file that `source` names. A URL is downloaded into `cache`, unless it is there.
+
+    Raises InvalidArgument, FailedPrecondition or Unavailable, and then leaves nothing in the cache.
+    """
+    if not source.startswith(("http://", "https://")):
+        if not Path(source).is_file():
+            raise InvalidArgument(f"--image {source} is neither a file nor an http or https URL")
+        return Path(source).resolve()
+    try:
+        name = PurePosixPath(unquote(urlsplit(source).path)).name
+    except ValueError as error:
+        raise InvalidArgument(f"--image is not a valid URL: {error}") from error
+    kept = cache / f"image-{hashlib.sha256(source.encode()).hexdigest()[:16]}.qcow2"
+    try:
+        cache.mkdir(parents=True, exist_ok=True)
+        with locked(cache):
+            if not kept.exists():
+                _download(source, name, kept)
+    except requests.RequestException as error:
+        raise Unavailable(f"cannot download {shown(source)}: {_reason(error)}. {_ADVICE}") from error
+    except OSError as error:
+        raise FailedPrecondition(
+            f"cannot keep the image in {cache}: {error.strerror}; XDG_CACHE_HOME chooses another place"
+        ) from error
+    return kept
+
+
+def shown(source: str) -> str:
+    """The file or URL, without a URL's password or token."""
+    return re.sub(r"^(https?://)(?:[^/]*@)?([^?]*).*", r"\1\2", source)
+
+
+def _download(url: str, name: str, kept: Path) -> None:
+    algorithm, published = _published_digest(url, name)
+    digest = hashlib.new(algorithm)
+    partial = kept.with_suffix(".part")
+    columns = (BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+    try:
+        with requests.get(url, stream=True, timeout=_TIMEOUT_SECONDS) as response, partial.open("wb") as file:
+            response.raise_for_status()
+            length = response.headers.get("Content-Length", "")
+            with Progress("Downloading the image", *columns, console=Console(stderr=True)) as progress:
+                bar = progress.add_task("", total=int(length) if length.isdecimal() else None)
+                for chunk in response.iter_content(_CHUNK_BYTES):
+                    file.write(chunk)
+                    digest.update(chunk)
+                    progress.advance(bar, len(chunk))
+            file.flush()
+            os.fsync(file.fileno())
+        if digest.hexdigest() != published:
+            raise Unavailable(
+                f"the download of {shown(url)} does not match its published digest: it is damaged, "
+                f"or a new image has just replaced it. {_ADVICE}"
+            )
+        partial.replace(kept)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def _published_digest(url: str, name: str) -> tuple[str, str]:
+    """The algorithm and the digest from the list beside the image."""
+    for file, algorithm in _DIGEST_FILES.items():
+        response = requests.get(urljoin(url, file), timeout=_TIMEOUT_SECONDS)
+        if response.status_code == requests.codes.not_found:
+            continue
+        response.raise_for_status()
+        for line in response.text.splitlines():
+            digest, _, listed = line.partition(" ")
+            if listed.strip().removeprefix("*") == name:
+                return algorithm, digest.lower()
+    raise FailedPrecondition(
+        f"cannot check {shown(url)}: no {' or '.join(_DIGEST_FILES)} beside it lists {name}. "
+        "Correct the address, or download the image yourself and give the file with --image."
+    )
+
+
+def _reason(error: requests.RequestException) -> str:
+    """The cause in a few words: the library's own text lists its internal objects."""
+    if error.response is not None:
+        return f"the server answers {error.response.status_code} {error.response.reason}"
+    if isinstance(error, requests.exceptions.ChunkedEncodingError):
+        return "the connection broke"
+    if isinstance(error, requests.exceptions.InvalidURL):
+        return "that is not a valid URL"
+    cause: BaseException = error
+    while deeper := cause.__cause__ or cause.__context__:
+        cause = deeper
+    return getattr(cause, "strerror", None) or str(cause)

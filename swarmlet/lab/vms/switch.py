@@ -1,0 +1,89 @@
+"""The network between the machines: a QEMU without a machine, whose hub has a Unix socket for each. Blocking.
+
+A cut machine stays cut while it is off: a file in its directory records the cut.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from swarmlet.api.errors import FailedPrecondition, Unavailable
+from swarmlet.lab import layout as layouts
+from swarmlet.lab import processes
+from swarmlet.lab.layout import Layout, NodeLayout
+from swarmlet.lab.vms import monitor
+from swarmlet.lab.vms.qemu import Qemu
+
+NETWORK = "192.168.77"
+"""The first three numbers of the nodes' addresses. This host has no route to them."""
+
+_CUT_FILE = "cut"
+_START_TIMEOUT_SECONDS = 60.0
+_POLL_SECONDS = 0.05
+
+
+class Switch:
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._name = layout.directory / layouts.VMS / layouts.SWITCH
+        self._monitor = self._name.with_suffix(".sock")
+
+    def start(self, qemu: Qemu) -> None:
+        """Starts the switch unless it runs. Raises FailedPrecondition."""
+        if self._is_running():
+            return
+        log = self._name.with_suffix(".log")
+        environment = layouts.marked_environment(self._layout.directory, self._name)
+        process = processes.spawn(
+            qemu.switch_command(self._monitor), log=log, environment=environment, group=None
+        )
+        deadline = time.monotonic() + _START_TIMEOUT_SECONDS
+        while process.poll() is None and time.monotonic() < deadline:
+            with contextlib.suppress(Unavailable):
+                monitor.execute(self._monitor, "query-version")
+                return
+            time.sleep(_POLL_SECONDS)
+        raise FailedPrecondition(f"the lab's switch does not start{processes.log_end(log)}")
+
+    def plug(self, node: NodeLayout) -> Path:
+        """Makes a new port for a machine that is about to boot, and returns its socket.
+
+        An old port may still hold frames for the machine from before its power failed.
+        """
+        link, path = f"{node.name}-link", node.directory / "link.sock"
+        for old in (node.name, link):
+            with contextlib.suppress(FailedPrecondition):  # there is none before the first boot
+                monitor.execute(self._monitor, "netdev_del", {"id": old})
+        address = {"type": "unix", "path": str(path)}
+        for backend in (
+            {"type": "stream", "id": link, "server": True, "addr": address},
+            {"type": "hubport", "id": node.name, "hubid": 0, "netdev": link},
+        ):
+            monitor.execute(self._monitor, "netdev_add", backend)
+        self._apply_cut(node)
+        return path
+
+    def cut(self, node: NodeLayout) -> None:
+        """Drops every frame from and to the machine, which does not notice."""
+        (node.directory / _CUT_FILE).touch()
+        self._apply_cut(node)
+
+    def heal(self, node: NodeLayout) -> None:
+        (node.directory / _CUT_FILE).unlink(missing_ok=True)
+        self._apply_cut(node)
+
+    def cut_nodes(self) -> frozenset[str]:
+        return frozenset(node.name for node in self._layout.nodes if (node.directory / _CUT_FILE).exists())
+
+    def _apply_cut(self, node: NodeLayout) -> None:
+        if self._is_running():
+            # After a restart of the switch, a machine has no port until it boots.
+            ports = monitor.execute(self._monitor, "human-monitor-command", {"command-line": "info network"})
+            if f"{node.name}-link" in ports:
+                is_up = node.name not in self.cut_nodes()
+                monitor.execute(self._monitor, "set_link", {"name": node.name, "up": is_up})
+
+    def _is_running(self) -> bool:
+        return bool(processes.marked(layouts.node_marker(self._name)))

@@ -1,0 +1,111 @@
+"""`lab up --vms` says why it cannot go on, and leaves nothing. Its machines have empty disks."""
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.lab import cluster, example, processes
+from swarmlet.lab.vms import create, demo, machine, resources
+from tests.freeport import free_port
+
+ANNOUNCING_LAB = """
+import sys
+from pathlib import Path
+from swarmlet.cli.main import main
+from swarmlet.lab.vms import machine, qemu
+
+def await_boot(self, original=machine.Machine.await_boot):
+    print("booting", flush=True)
+    original(self)
+
+machine.Machine.await_boot, qemu._KVM = await_boot, Path("/nonexistent")
+main()
+"""
+
+
+@pytest.fixture
+def up(place, empty_image, monkeypatch):
+    monkeypatch.setattr(create, "_FIRST_SSH_PORT", free_port())
+    monkeypatch.setattr(create, "_FIRST_DASHBOARD_PORT", free_port())
+
+    def run(error, message, image=empty_image, managers=1):
+        with pytest.raises(error, match=message):
+            create.up(place, managers=managers, workers=0, image=str(image), say=print)
+        assert cluster.traces(place) == []
+        assert not place.exists()
+
+    return run
+
+
+def test_too_little_memory(up, monkeypatch):
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=2 << 30))
+
+    up(FailedPrecondition, "memory for 3 virtual machines: 3.0 GiB needed, 2.0 GiB available", managers=3)
+
+
+def test_too_little_disk_space(up, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 30))
+
+    up(FailedPrecondition, "disk space in .*: 4.0 GiB needed, 1.0 GiB free")
+
+
+def test_a_file_that_is_no_image(up):
+    up(InvalidArgument, "is not a qcow2 image", image=__file__)
+
+
+def test_a_port_that_is_taken_after_the_lab_chose_it(up, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        monkeypatch.setattr(resources, "free_ports", lambda _: iter([port]))
+
+        up(FailedPrecondition, f"port {port} of 127.0.0.1, which ssh to manager1 needs, is taken")
+
+
+def test_the_demo_begins_only_if_its_port_is_free(place, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        monkeypatch.setattr(example, "PUBLISHED_PORT", other.getsockname()[1])
+
+        with pytest.raises(FailedPrecondition, match="which the demo's service needs, is taken"):
+            demo.run(place, image="unused", keep=False)
+
+    assert not place.exists()
+
+
+def test_a_qemu_that_ends_is_quoted(up, monkeypatch):
+    monkeypatch.setattr(machine.Machine, "write_seed", lambda _: None)
+
+    up(FailedPrecondition, r"(?s)the QEMU of manager1 has ended.*Could not read directory")
+
+
+@pytest.mark.parametrize("has_proc", [True, False], ids=["Linux", "as on a Mac"])
+def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
+    monkeypatch.setattr(processes, "_HAS_PROC", has_proc)
+    monkeypatch.setattr(machine, "_TIMEOUT_SECONDS", 0.2)
+
+    up(Unavailable, "manager1 has not booted after 2 s")
+
+    assert [child for child in psutil.Process().children() if child.name().startswith("qemu")] == []
+
+
+def test_ctrl_c_while_a_machine_boots(place, empty_image):
+    words = ["lab", "up", "--vms", "--managers=1", f"--image={empty_image}", f"--dir={place}"]
+    command = [sys.executable, "-c", ANNOUNCING_LAB, *words]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, start_new_session=True, **pipes) as lab:
+        assert lab.stdout.readline() == "booting\n", lab.stderr.read()
+        assert [trace for trace in cluster.traces(place) if trace.startswith("process")]
+        os.killpg(lab.pid, signal.SIGINT)
+        said = lab.stderr.read().splitlines()
+
+    assert lab.returncode == 130
+    assert said[0].startswith("The machines are emulated")
+    assert said[-1] == "Interrupted. No machine is left running."
+    assert cluster.traces(place) == []
