@@ -29,6 +29,7 @@ nav:
   - Tutorial:
       - tutorial/tour.md
       - tutorial/first-steps.md
+      - tutorial/vms.md
       - tutorial/vagrant.md
   - How-to:
       - Deploy:

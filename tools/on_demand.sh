@@ -3,7 +3,7 @@
 # what `.ci/run --on-demand` installs: a suite that skips a test has failed.
 #
 #   tools/on_demand.sh            all but longrun, some side by side
-#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm sidebyside torture twin longrun
+#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm qemu sidebyside torture twin longrun
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${PYTHON:-.venv/bin/python}
@@ -20,6 +20,7 @@ run() {
     # Their hosts mostly wait, so files run side by side. Those of tests/deploy, the longest, come early.
     slow) marked slow -n "${CHECK_JOBS:-$(($(nproc) + 1))}" --dist loadfile --no-loadscope-reorder ;;
     deploy | ipvs | vm) marked "$1" "tests/$1" ;;
+    qemu) marked qemu tests/vms ;;
     # With Debian's client, which is no newer than its engine.
     sidebyside) PATH=/usr/bin:$PATH "$python" -m tests.sidebyside ;;
     torture) "$python" -m tests.torture --minutes 2 --seed 1 ;;
@@ -49,6 +50,8 @@ else
   queue deploy sidebyside torture twin &
   queue slow
   wait
+  # Emulated machines on a real clock need the processors to themselves.
+  queue qemu
 fi
 echo "== summary"
 cat "$logs/summary"

@@ -1,0 +1,234 @@
+"""`lab demo --vms`, and then every command of the lab on its machines, as a user who is not root.
+
+The machines are emulated, so all tests share one lab and run in this order. Everything runs in a network
+namespace that has only its loopback interface: the image comes from a server in there, and has its packages.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+
+from swarmlet.lab import cluster, example
+
+pytestmark = [pytest.mark.qemu, pytest.mark.root, pytest.mark.timeout(3 * 3600)]
+
+CHECKOUT = Path(__file__).parents[2]
+NOBODY = 65534
+SERVER_PORT = 8000
+WEB = f"http://127.0.0.1:{example.PUBLISHED_PORT}/"
+WAIT_SECONDS = 900
+NODES = ["manager1", "manager2", "manager3"]
+
+
+class User:
+    """Somebody without root, on a computer without a network."""
+
+    def __init__(self, home: Path, namespace_pid: int) -> None:
+        self.home = home
+        self.lab = home / ".local/state/swarmlet/lab"
+        self.prefix = [
+            *("nsenter", f"--net=/proc/{namespace_pid}/ns/net"),
+            *("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"),
+            *(
+                "env",
+                "-i",
+                f"HOME={home}",
+                "LANG=C.UTF-8",
+                f"PATH={Path(sys.executable).parent}:/usr/bin:/bin",
+            ),
+        ]
+
+    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
+        """Types a line into a shell that is connected to the lab, if there is one."""
+        connected = (
+            f'eval "$(swarmlet lab env 2>/dev/null)"; {line}' if line.startswith("swarmlet ") else line
+        )
+        return subprocess.run(
+            [*self.prefix, "sh", "-c", line if line.startswith("swarmlet lab ") else connected],
+            cwd=self.home,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+    def run(self, line: str) -> str:
+        done = self.attempt(line)
+        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def status(self) -> dict:
+        return json.loads(self.run("swarmlet lab status --format json"))
+
+    def node(self, state: str = "Ready") -> str:
+        """The last node in this state that does not lead."""
+        return [n["name"] for n in self.status()["nodes"] if n["state"] == state and not n["leader"]][-1]
+
+    def until(self, holds, what: str) -> None:
+        deadline = time.monotonic() + WAIT_SECONDS
+        while not holds():
+            assert time.monotonic() < deadline, f"waited for {what}: {self.status()}"
+            time.sleep(3)
+
+    def until_served_by(self, nodes: list[str]) -> None:
+        """Waits until exactly these nodes are Ready and take the requests, and the service answers."""
+
+        def holds() -> bool:
+            status = self.status()
+            ready = [node["name"] for node in status["nodes"] if node["state"] == "Ready"]
+            return ready == nodes == status["ports"][0]["nodes"]
+
+        self.until(holds, f"only {nodes} to serve")
+        self.until(lambda: "version 2" in self.attempt(f"curl -sm 30 {WEB}").stdout, "an answer")
+
+    def until_down(self, name: str) -> None:
+        """Waits until another manager sees the node as Down."""
+        (host, *_) = (node["host"] for node in self.status()["nodes"] if node["name"] != name)
+        line = f"swarmlet -H {host} node inspect --format '{{{{.Status.State}}}}' {name}"
+        self.until(lambda: self.attempt(line).stdout == "down\n", f"{name} to be Down")
+
+
+@pytest.fixture(scope="module")
+def user():
+    home = Path(tempfile.mkdtemp(prefix="swl-", dir="/tmp"))
+    os.chown(home, NOBODY, NOBODY)
+    holding = ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"]
+    with subprocess.Popen(holding, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as namespace:
+        assert namespace.stdout.readline() == b"up\n"
+        made = User(home, namespace.pid)
+        try:
+            yield made
+        finally:
+            cluster.clear(made.lab)
+            shutil.rmtree(home)
+
+
+@pytest.fixture(scope="module")
+def demo(user):
+    """What the demo printed. Its lab is kept, with one machine off."""
+    image = Path(subprocess.check_output([CHECKOUT / "tools/debian_cloud_image.sh"], text=True).strip())
+    serving = [
+        "python",
+        "-um",
+        "http.server",
+        "--bind=127.0.0.1",
+        f"--directory={image.parent}",
+        str(SERVER_PORT),
+    ]
+    with subprocess.Popen([*user.prefix, *serving], cwd=user.home, stdout=subprocess.PIPE) as server:
+        try:
+            server.stdout.readline()
+            printed = user.run(
+                f"swarmlet lab demo --vms --keep --image http://127.0.0.1:{SERVER_PORT}/{image.name}"
+            )
+        finally:
+            server.kill()
+    sys.stdout.write(printed)
+    return printed
+
+
+def test_the_demo_holds_and_no_request_fails_in_its_update(demo):
+    assert "The machines are emulated" in demo
+    assert re.search(r"✓ [1-9]\d+ requests during the update, 0 failed", demo)
+    assert "Everything held" in demo
+
+
+def test_a_killed_machine_boots_again_and_gets_the_images_that_it_missed(user, demo):
+    killed = user.node("killed")
+    with tarfile.open(user.home / "files.tar", "w") as archive:
+        archive.addfile(tarfile.TarInfo("file"))
+    user.run("swarmlet lab image load --name late.invalid/files:1 files.tar")
+    assert "is not running" in user.attempt(f"swarmlet lab exec {killed} true").stderr
+
+    user.run(f"swarmlet lab start {killed}")
+
+    user.until_served_by(NODES)
+    for name in NODES:
+        user.run(f"swarmlet lab exec {name} docker image inspect late.invalid/files:1")
+    assert "is running already" in user.attempt(f"swarmlet lab start {killed}").stderr
+
+
+def test_machines_are_distinct_and_balance_with_ipvs_under_systemd(user, demo):
+    script = "hostname; cat /etc/machine-id /var/lib/docker/engine-id"
+    identities = [user.run(f"swarmlet lab exec {name} sh -c '{script}'").split() for name in NODES]
+
+    assert [hostname for hostname, *_ in identities] == NODES
+    assert len({word for identity in identities for word in identity}) == 9
+    assert user.run("swarmlet lab exec manager1 systemctl is-active swarmlet docker") == "active\nactive\n"
+    assert "ipvs" in user.run("swarmlet info").lower()
+    assert user.attempt("swarmlet lab exec manager1 -- sh -c 'exit 7'").returncode == 7
+    assert len(user.run("swarmlet lab logs --tail 3 manager2").splitlines()) == 3
+
+
+def test_the_host_reaches_the_dashboard_and_dockers_api_and_listens_only_on_loopback(user, demo):
+    link = user.run("swarmlet dashboard").strip()
+    socket = user.run("swarmlet lab env --docker").strip().partition("unix://")[2]
+
+    assert "Swarmlet" in user.run(f"curl -fsS '{link}'")
+    assert len(json.loads(user.run(f"curl -fsS --unix-socket {socket} http://docker/nodes"))) == len(NODES)
+    listening = [line.split()[3] for line in user.run("ss -Hltn").splitlines()]
+    assert {address.rpartition(":")[0] for address in listening} == {"127.0.0.1"}
+    assert sorted(path.name for path in user.home.glob(".*")) == [".cache", ".local"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "shown", "remedy"), [("cut", "cut", "heal"), ("pause", "paused", "resume")]
+)
+def test_a_machine_that_falls_silent_goes_down_and_comes_back(user, demo, fault, shown, remedy):
+    name = user.node()
+
+    user.run(f"swarmlet lab {fault} {name}")
+
+    assert user.node(shown) == name
+    user.until_down(name)
+    user.until_served_by([each for each in NODES if each != name])
+    user.run(f"swarmlet lab {remedy} {name}")
+    user.until_served_by(NODES)
+
+
+def test_a_restart_of_the_daemon_keeps_the_machine(user, demo):
+    name = user.node()
+    line = f"swarmlet lab exec {name} systemctl show --value --property=MainPID swarmlet docker"
+    daemon, engine = user.run(line).split()
+
+    user.run(f"swarmlet lab restart {name}")
+
+    new_daemon, new_engine = user.run(line).split()
+    assert (new_daemon != daemon, new_engine) == (True, engine)
+    user.until_served_by(NODES)
+
+
+def test_a_shutdown_ends_with_the_power_off(user, demo):
+    name = user.node()
+
+    user.run(f"swarmlet lab shutdown {name}")
+
+    assert user.node("killed") == name
+    assert "Power down" in (user.lab / name / "console.log").read_text(errors="replace")
+    user.until_served_by([each for each in NODES if each != name])
+
+
+def test_down_leaves_only_the_cache_and_the_next_lab_installs_nothing(user, demo):
+    user.run("swarmlet lab down")
+    assert cluster.traces(user.lab) == []
+    assert user.run("ss -Hltn") == ""
+
+    # The server is gone by now.
+    url = re.search(r"--image (\S+)", demo)[1]
+    again = user.attempt(f"swarmlet lab up --vms --managers 1 --workers 1 --image {url}")
+
+    assert again.returncode == 0, again.stderr
+    assert "install" not in again.stderr.lower()
+    nodes = [(node["name"], node["role"], node["state"]) for node in user.status()["nodes"]]
+    assert nodes == [("manager1", "manager", "Ready"), ("worker1", "worker", "Ready")]
