@@ -1,0 +1,100 @@
+"""Three hosts with a web replica each, and a switch that drops some of their containers' packets."""
+
+import json
+import socket
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from benchmarks.overlay_lab import IMAGE, SERVICE_LABEL
+from swarmlet.api.errors import SwarmletError
+from swarmlet.lab import hosts
+from tests.e2e.conftest import running_lab
+from tests.engine.engine import EngineMissing, root_file_system
+from tests.network import faults
+from tests.network.test_routes import RouterLab
+
+NODES = ("manager1", "worker1", "worker2")
+AFFECTED, OTHERS = NODES[2], NODES[:2]
+PORT = 8080
+VXLAN = "udp dport 4789"
+FAILURES_SECONDS_MAX = 3.0
+"""What the documentation promises."""
+_SERVER = "echo $NODE >/tmp/index.html; trap exit TERM; httpd -f -p 8000 -h /tmp & wait"
+
+
+class PathLab(RouterLab):
+    def serve(self, name, *flags):
+        self.swarmlet(
+            *("service", "create", "--no-resolve-image", f"--name={name}", "--update-monitor=500ms"),
+            *("--env=NODE={{.Node.Hostname}}", *flags, IMAGE, "sh", "-c", _SERVER),
+        )
+
+    def through_mesh(self, node):
+        """The nodes whose replicas answer at this node's published port, and 0 if a request fails."""
+        responses = (self.curl(f"http://web:{PORT}/", "-m", "5", node=node) for _ in NODES)
+        return {body.strip() or status for status, body in responses}
+
+    def through_address(self, node, service="web"):
+        """The same for requests of this node's replica to its own service."""
+        (inspected,) = json.loads(self.swarmlet("service", "inspect", service))
+        (network,) = inspected["Spec"]["TaskTemplate"]["Networks"]
+        addresses = {each["NetworkID"]: each["Addr"] for each in inspected["Endpoint"]["VirtualIPs"]}
+        request = (
+            f"busybox timeout 5 busybox wget -qO- http://{addresses[network['Target']].split('/')[0]}:8000/"
+        )
+        container = f"$(docker ps --quiet --filter=label={SERVICE_LABEL}={service})"
+        script = f"for n in 1 2 3; do {request} || echo failed; done"
+        return set(self.on(node, "sh", "-c", f'docker exec {container} sh -c "$0"', script).split())
+
+    def until_all_serve(self, ask):
+        self.until(lambda: all(ask(node) == set(NODES) for node in NODES), "all replicas serve")
+        self.until(lambda: self.status(is_well=True), "all is well")
+
+    def status(self, *, is_well):
+        """The output of `status`; empty unless its exit status is the expected one."""
+        done = self.commands.binary("status")
+        return done.stdout.decode() if (done.returncode == 0) == is_well else ""
+
+    @contextmanager
+    def dropping(self, match, *, one_way=False):
+        """The block begins when no request may fail any more."""
+        with faults.dropped(faults.switch_of(self.lab), AFFECTED, OTHERS, match, one_way):
+            time.sleep(FAILURES_SECONDS_MAX)
+            yield
+
+    def assert_avoided_and_named(self, asks, protocol):
+        for ask in asks:
+            assert [ask(node) for node in NODES] == [set(OTHERS), set(OTHERS), {AFFECTED}]
+        cause = f"Packets of {protocol} do not pass between {AFFECTED} and {', '.join(OTHERS)},"
+        self.until(lambda: cause in self.status(is_well=False), "status names the path")
+        assert self.status(is_well=False).count("Cause:") == 1
+
+    @contextmanager
+    def held_connections(self):
+        """Opens a connection to each replica, and requires an answer from each after the block."""
+        with ExitStack() as stack:
+            address = self.addresses[OTHERS[0]], PORT
+            held = [stack.enter_context(socket.create_connection(address, timeout=60)) for _ in NODES]
+            yield
+            for connection in held:
+                connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            assert {stack.enter_context(each.makefile()).read().split()[-1] for each in held} == set(NODES)
+
+
+@contextmanager
+def running_paths(directory):
+    image = directory / "image.tar"
+    try:
+        hosts.require()
+        image.write_bytes(root_file_system())
+    except (SwarmletError, EngineMissing) as reason:
+        pytest.skip(str(reason))
+    with running_lab("--managers=1", "--workers=2", "--hosts", runtime="docker") as commands:
+        lab = PathLab(commands)
+        lab.lab.load_image(image, IMAGE)
+        lab.swarmlet("swarm", "update", "--dispatcher-heartbeat", "10s")
+        lab.swarmlet("network", "create", "--driver=overlay", "inner")
+        lab.serve("web", "--mode=global", "--network=inner", f"--publish={PORT}:8000")
+        yield lab
