@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from itertools import pairwise
-from time import monotonic
+from datetime import datetime
+from time import monotonic, time
 
 from benchmarks.weather import traffic
 from benchmarks.weather.clusters import SwarmletCluster
@@ -26,7 +27,7 @@ HARMLESS_SECONDS = 30.0
 AVOIDED_SECONDS_MAX = 5.0
 BUSY_PROCESSES = 30
 _POLL_SECONDS = 1.0
-_EJECTION = b"nodes do not answer, avoiding their tasks"
+_PATH_EVENT = re.compile(r"timestamp='(\S+)' .* event='nodes (do not )?answer.* nodes=\[(.*)\]")
 
 
 async def drop_vxlan(one_way: bool, trial: Trial) -> None:
@@ -60,16 +61,16 @@ async def flap(trial: Trial) -> None:
             with faults.cut(cluster.switch(), trial.affected.name):
                 await asyncio.sleep(FLAP_SECONDS)
             await asyncio.sleep(FLAP_SECONDS)
-    percent = 100 * sum(not each.served_by for each in requests) / len(requests)
+    percent = _failed_percent(requests)
     trial.outcome.figures["failed requests"] = f"{percent:.1f} %"
     if percent >= FAILED_PERCENT_MAX:
         trial.outcome.misses.append(f"{FAILED_PERCENT_MAX:g} % failed")
 
 
 async def harmless(fault: Callable[[Trial], AbstractContextManager[None]], trial: Trial) -> None:
-    """Every node must go on using the replicas of all nodes that are not marked as down."""
+    """The nodes' logs tell what the probes did: on a lossy link, requests also fail without an ejection."""
     cluster, outcome = trial.cluster, trial.outcome
-    ejections = _ejections(trial)
+    offsets = {node: node.log.stat().st_size for node in cluster.nodes}
     is_reported = False
     async with traffic.requests(cluster.nodes) as requests:
         began = monotonic()
@@ -77,18 +78,14 @@ async def harmless(fault: Callable[[Trial], AbstractContextManager[None]], trial
             while monotonic() - began < HARMLESS_SECONDS:
                 await asyncio.sleep(5 * _POLL_SECONDS)
                 is_reported |= bool(await _network_problems(trial))
-        ended = monotonic()
-    # The leader replaces the tasks of a node whose daemon is frozen.
-    healthy = [node.name for node in cluster.nodes if node != trial.affected or fault is not frozen_daemon]
-    longest = max(
-        later - at
-        for through in cluster.nodes
-        for name in healthy
-        for at, later in pairwise([began, *_served_at(requests, through.name, name), ended])
+    ejections = [
+        each for node, offset in offsets.items() for each in _ejections(node.log.read_bytes()[offset:])
+    ]
+    outcome.figures["ejections"] = (
+        f"{len(ejections)}, of {max(ejections):.1f} s at most" if ejections else "0"
     )
-    outcome.figures["ejections"] = str(_ejections(trial) - ejections)
-    outcome.figures["longest time without an answer of one replica"] = f"{longest:.1f} s"
-    if longest > AVOIDED_SECONDS_MAX:
+    outcome.figures["failed requests"] = f"{_failed_percent(requests):.1f} %"
+    if max(ejections, default=0) > AVOIDED_SECONDS_MAX:
         outcome.misses.append("a healthy replica was avoided")
     if is_reported:
         outcome.misses.append("a broken path was reported")
@@ -121,12 +118,21 @@ def high_load(_trial: Trial) -> Iterator[None]:
         yield
 
 
-def _served_at(requests: list[traffic.Request], through: str, served_by: str) -> list[float]:
-    return sorted(each.sent_at for each in requests if (each.through, each.served_by) == (through, served_by))
+def _failed_percent(requests: list[traffic.Request]) -> float:
+    return 100 * sum(not each.served_by for each in requests) / len(requests)
 
 
-def _ejections(trial: Trial) -> int:
-    return sum(node.log.read_bytes().count(_EJECTION) for node in trial.cluster.nodes)
+def _ejections(log: bytes) -> Iterator[float]:
+    """Yields for how many seconds the node has avoided another, each time that it did."""
+    since: dict[str, float] = {}
+    for timestamp, is_lost, node_ids in _PATH_EVENT.findall(log.decode()):
+        at = datetime.fromisoformat(timestamp).timestamp()
+        for node_id in node_ids.split(", "):
+            if is_lost:
+                since[node_id] = at
+            elif node_id in since:
+                yield at - since.pop(node_id)
+    yield from (time() - at for at in since.values())
 
 
 async def _network_problems(trial: Trial) -> str:

@@ -232,6 +232,11 @@ def _break(world: ClusterWorld, name: str, others: list[str], args: dict[str, An
         world.network.break_connections(name, other)
 
 
+def _drop_vxlan(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
+    world.overlay_paths.drop(name, others)
+    _later(world, args, world.overlay_paths.allow, name, others)
+
+
 def _pause(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
     world.pause(name)
     _later(world, args, world.resume, name)
@@ -263,6 +268,7 @@ _FAULTS: dict[str, Callable[[ClusterWorld, str, list[str], dict[str, Any]], None
     "divide": _divide,
     "cut_one_way": _cut_one_way,
     "break": _break,
+    "drop_vxlan": _drop_vxlan,
     "pause": _pause,
     "slow_down": _slow_down,
     "slow_disk": _slow_disk,

@@ -36,6 +36,9 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
     names = [*(f"m{i}" for i in range(managers)), *(f"w{i}" for i in range(workers))]
     steps = list(_faults(rng, names, seconds))
     steps += _slow_disks(random.Random(f"disks {seed}"), names[:managers], seconds)
+    drops = list(_dropped_vxlan(random.Random(f"paths {seed}"), names, seconds))
+    world["probes_paths"] = bool(drops)
+    steps += drops
     for number in range(USERS):
         steps += _wishes(random.Random(f"wishes {number} {seed}"), names, number, seconds)
     steps = list(_with_gates(random.Random(f"gates {seed}"), steps, seconds))
@@ -163,6 +166,14 @@ def _slow_disks(rng: random.Random, managers: list[str], seconds: float) -> list
     at = rng.uniform(0, seconds)
     args = {"seconds": rng.uniform(0, seconds - at), "sync_seconds": rng.choice([0.4, 1.4, 4.0, 8.0])}
     return [Step(at, "slow_disk", {"name": name, **args}) for name in managers]
+
+
+def _dropped_vxlan(rng: random.Random, names: list[str], seconds: float) -> Iterator[Step]:
+    """In some runs firewalls drop the containers' packets alone. Only there do the nodes probe."""
+    for _ in range(rng.choice([0, 0, 0, 1, 3])):
+        name, *others = rng.sample(names, rng.choice([2, len(names)]))
+        args = {"name": name, "others": others, "seconds": rng.choice([1.0, 5.0, 20.0])}
+        yield Step(rng.uniform(0, seconds), "drop_vxlan", args)
 
 
 def random_fault(rng: random.Random, names: list[str]) -> tuple[str, dict[str, Any]]:

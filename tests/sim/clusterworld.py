@@ -25,6 +25,7 @@ from tests.sim.engine import Engine
 from tests.sim.hosts import EPOCH, Daemon, Host, SimManager
 from tests.sim.invariants import InvariantChecker
 from tests.sim.network import Network
+from tests.sim.overlay_paths import OverlayPaths
 from tests.sim.processes import Process
 from tests.sim.registry import Registry
 
@@ -51,11 +52,14 @@ class ClusterWorld:
         election_seconds: float = 0.5,
         new_engine: Callable[..., Engine] = Engine,
         id_prefix: str = "",
+        probes_paths: bool = False,
     ) -> None:
         """Elections begin after `election_seconds` of silence, and at most twice as many."""
         self.rng = random.Random(f"world {seed}")
         self.loop = asyncio.get_running_loop()
         self.network = Network(random.Random(f"network {seed}"), delay_seconds=delay_seconds)
+        self.overlay_paths = OverlayPaths(self.network)
+        self.probes_paths = probes_paths
         self.registry = Registry()
         self.authority = Authority(EPOCH)
         self.raft_settings = RaftSettings(
@@ -259,6 +263,7 @@ class ClusterWorld:
         """Everything runs and reaches everything; clocks stay as they are."""
         self.invariants.note("all is healed")
         self.network.heal_all()
+        self.overlay_paths.allow_all()
         for name in self.hosts:
             self.mend_disk(name)
             self.resume(name)

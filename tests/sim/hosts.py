@@ -47,6 +47,7 @@ from tests.sim.disks import Disk, DiskFiles
 from tests.sim.engine import Engine, RecordingProxy
 from tests.sim.leaderships import tell_of_leaderships
 from tests.sim.network import Network
+from tests.sim.overlay_paths import OverlayPaths
 from tests.sim.processes import Process
 from tests.sim.raftlinks import RaftLinks
 from tests.sim.registry import Registry
@@ -63,6 +64,8 @@ class Ground(Protocol):
     """What hosts need of their world."""
 
     network: Network
+    overlay_paths: OverlayPaths
+    probes_paths: bool
     registry: Registry
     authority: Authority
     raft_settings: RaftSettings
@@ -154,6 +157,9 @@ class Daemon:
             boot_id=f"{host.name}-{host.boots}",
             address=host.name,
             journal=host.journal,
+            probe_paths=partial(self.ground.overlay_paths.probe, host.name)
+            if self.ground.probes_paths
+            else None,
         )
         host.engine.changed = self.agent.describe_again
         try:
