@@ -21,7 +21,7 @@ from swarmlet.network.diagnostics.probes import echo_socket, ping
 from swarmlet.network.reachability import NodePath
 from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
 
-WAITS_SECONDS = (0.1,) * 15
+WAITS_SECONDS = (0.08,) * 15
 """After each request to a node that has not answered yet.
 
 Where a fifth of all packets are lost, one probe in five million goes unanswered. Counting requests, and not

@@ -36,7 +36,7 @@ def used(table):
 
 
 class Node:
-    """Probes as the real ones do: an answer comes at once, and silence takes 1.5 s to be certain."""
+    """Probes as the real ones do: an answer comes at once, and silence takes a while to be certain."""
 
     def __init__(self, table, *, silent=()):
         self.first_table = table
