@@ -36,10 +36,10 @@ async def drop_vxlan(one_way: bool, trial: Trial) -> None:
     others = [node.name for node in cluster.nodes if node != trial.affected]
     named_at = None
     async with traffic.requests(cluster.nodes) as requests:
-        began = monotonic()
         with faults.dropped(
             cluster.switch(), trial.affected.name, others, f"udp dport {VXLAN_PORT}", one_way
         ):
+            began = monotonic()
             while monotonic() - began < DROPPED_SECONDS:
                 await asyncio.sleep(_POLL_SECONDS)
                 causes = "" if named_at else await _network_problems(trial)
