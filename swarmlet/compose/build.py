@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import io
 import os
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -17,15 +16,8 @@ _LISTS: Final = {
     "extra_hosts": "add-host",
     "entitlements": "allow",
 }
-_MAPPINGS: Final = {"labels": "label", "additional_contexts": "build-context"}
+_MAPPINGS: Final = {"args": "build-arg", "labels": "label", "additional_contexts": "build-context"}
 _SWITCHES: Final = {"no_cache": "--no-cache", "pull": "--pull", "privileged": "--allow=security.insecure"}
-_VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_CLIENT_SETTINGS: Final = re.compile(
-    r"(BUILDKIT|BUILDX|DOCKER|DYLD|LD|OTEL|XDG)_.*|.*_PROXY|GO[A-Z]+|HOME|PATH|TMPDIR"
-    r"|GIT_(ASKPASS|CONFIG|DIR|SSH|SSL|WORK_TREE).*|SSH_(ASKPASS|AUTH_SOCK)|SSL_CERT_(DIR|FILE)",
-    re.IGNORECASE,
-)
-"""Variables that change what Docker's client itself does."""
 SERVICE_CONTEXT: Final = "service:"
 """Begins an additional context that is the image of another service."""
 
@@ -33,34 +25,25 @@ SERVICE_CONTEXT: Final = "service:"
 def build_environment(
     build: Mapping[str, Any], variables: Mapping[str, str], inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """Returns the environment of `docker build`: the inherited one, with secrets and build arguments.
+    """Returns the environment of `docker build`: the inherited one, with the build's secrets.
 
-    `variables` are the project's, which include those of `.env`. Build arguments often hold tokens, and
-    other users of the computer can read a command line.
+    `variables` are the project's, which include those of `.env`.
     """
-    secret_names = [each["environment"] for each in build.get("secrets", ()) if "environment" in each]
-    secrets = {name: variables[name] for name in secret_names if name in variables}
-    arguments = {
-        name: value
-        for name, value in build.get("args", {}).items()
-        if _VARIABLE_NAME.fullmatch(name)
-        and not _CLIENT_SETTINGS.fullmatch(name)
-        and name not in secret_names
-    }
-    return {**arguments, **inherited, **secrets}
+    names = [each["environment"] for each in build.get("secrets", ()) if "environment" in each]
+    return {**inherited, **{name: variables[name] for name in names if name in variables}}
 
 
-def build_arguments(
-    build: Mapping[str, Any], image: str, platform: str, environment: Mapping[str, str]
-) -> list[str]:
-    """What follows `docker build` in that environment. An inline Dockerfile is read from standard input.
+def build_arguments(build: Mapping[str, Any], image: str, platform: str) -> list[str]:
+    """What follows `docker build`. An inline Dockerfile is read from standard input.
 
-    `provenance` and `sbom` are left out: attestations are stored in registries, not in engines.
+    Build arguments are passed with their values. In the environment they would change what Docker's client
+    does, and buildx overwrites `DEBUG` there. `provenance` and `sbom` are left out: attestations are stored
+    in registries, not in engines.
     """
-    return [f"--tag={image}", f"--platform={platform}", *_flags(build, environment), "--", build["context"]]
+    return [f"--tag={image}", f"--platform={platform}", *_flags(build), "--", build["context"]]
 
 
-def _flags(build: Mapping[str, Any], environment: Mapping[str, str]) -> Iterator[str]:
+def _flags(build: Mapping[str, Any]) -> Iterator[str]:
     if "dockerfile_inline" in build:
         yield "--file=-"
     elif dockerfile := build.get("dockerfile"):
@@ -68,8 +51,6 @@ def _flags(build: Mapping[str, Any], environment: Mapping[str, str]) -> Iterator
         yield f"--file={os.path.join(build['context'], dockerfile) if is_local else dockerfile}"  # noqa: PTH118
     yield from (f"--{flag}={build[key]}" for key, flag in _TEXTS.items() if build.get(key))
     yield from (f"--{flag}={each}" for key, flag in _LISTS.items() for each in build.get(key, ()))
-    for name, value in build.get("args", {}).items():
-        yield f"--build-arg={name}" if environment.get(name) == value else f"--build-arg={name}={value}"
     for key, flag in _MAPPINGS.items():
         yield from (f"--{flag}={name}={value}" for name, value in build.get(key, {}).items())
     yield from (flag for key, flag in _SWITCHES.items() if build.get(key))

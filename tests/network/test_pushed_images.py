@@ -85,7 +85,7 @@ services:
     command: [sleep, "3600"]
     init: true
     build:
-      args: {TEXT: "a b,c=d"}
+      args: {TEXT: "a b,c=d", DEBUG: "false"}
       target: wanted
       secrets: [token, licence]
       additional_contexts: {other: "service:part"}
@@ -97,6 +97,8 @@ services:
       dockerfile_inline: |
         FROM base AS wanted
         ARG TEXT
+        ARG DEBUG
+        RUN echo $$DEBUG >/debug
         COPY --from=other /part /
         RUN --mount=type=secret,id=token echo "$$TEXT $$(cat /run/secrets/token) $$(cat /part)" >/result
         RUN --mount=type=secret,id=licence cat /run/secrets/licence >/licence
@@ -358,6 +360,7 @@ def test_a_stack_is_built_with_all_of_its_build_section_and_keeps_the_image_with
 
     assert site.commands.swarmlet("service", "exec", "built_app", "cat", "/result") == "a b,c=d hidden part\n"
     assert site.commands.swarmlet("service", "exec", "built_app", "cat", "/licence") == "granted"
+    assert site.commands.swarmlet("service", "exec", "built_app", "cat", "/debug") == "false\n"
     before = site.specs()
     assert re.search("built_app.* keeps? ", site.run(*deploy))
     assert site.specs() == before

@@ -186,7 +186,7 @@ def _build(
     load = ["--load"] if os.environ.get("BUILDX_BUILDER") else []
     environment = build_environment(build, variables, {**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"})
     done = run_docker(
-        ["build", *load, *build_arguments(build, image, platform, environment)],
+        ["build", *load, *build_arguments(build, image, platform)],
         input=build.get("dockerfile_inline", "").encode(),
         stdout=subprocess.PIPE if quiet else sys.stderr.fileno(),
         stderr=subprocess.STDOUT if quiet else None,

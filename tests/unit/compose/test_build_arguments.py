@@ -6,7 +6,7 @@ from swarmlet.compose.build import build_arguments
 def test_a_dockerfile_is_relative_to_its_context():
     def file_of(context):
         build = {"context": context, "dockerfile": "ci/Dockerfile"}
-        return build_arguments(build, "shop", "linux/amd64", {})[2]
+        return build_arguments(build, "shop", "linux/amd64")[2]
 
     assert file_of("/src/shop") == "--file=/src/shop/ci/Dockerfile"
     assert file_of("https://git.example/shop.git#main") == "--file=ci/Dockerfile"
@@ -26,7 +26,7 @@ def test_users_text_stays_within_its_argument():
         "pull": False,
     }
 
-    assert build_arguments(build, "shop", "linux/arm64", {}) == [
+    assert build_arguments(build, "shop", "linux/arm64") == [
         *("--tag=shop", "--platform=linux/arm64", "--file=-", "--build-arg=TEXT=--push a,b", "--no-cache"),
         *("--ssh=default", '--secret=id=key,"src=/a,env=HOME"', "--secret=id=b,env=C", "--", "/src"),
     ]

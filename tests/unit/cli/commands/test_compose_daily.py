@@ -267,19 +267,20 @@ def test_a_build_for_another_platform_leaves_the_local_images_alone(cluster, mon
     assert contexts <= set(builds["shop-tool:latest-linux-amd64"])
 
 
-def test_a_build_gets_arguments_and_secrets_of_dotenv_outside_its_command_line(cluster, monkeypatch):
+def test_a_build_gets_arguments_with_their_values_and_secrets_outside_its_command_line(cluster, monkeypatch):
     compose = """
     name: shop
     services:
       web:
         build:
-          args: {NPM_TOKEN: "${NPM_TOKEN}", HOME: /app, DOCKER_HOST: "tcp://build.invalid", LICENCE: basic}
+          args: {DEBUG: "${DEBUG}", HOME: /app, DOCKER_HOST: "tcp://build.invalid", LICENCE: basic}
           secrets: [licence]
     secrets: {licence: {environment: LICENCE}}
     """
-    write(Path(), {"compose.yaml": compose, ".env": "NPM_TOKEN=first-secret\nLICENCE=second-secret\n"})
+    write(Path(), {"compose.yaml": compose, ".env": "DEBUG=false\nLICENCE=secret\n"})
     monkeypatch.setenv("HOME", "/home/ann")
     monkeypatch.delenv("DOCKER_HOST", raising=False)
+    monkeypatch.delenv("DEBUG", raising=False)
     builds = []
 
     def run_docker(arguments, env=None, **_):
@@ -296,10 +297,10 @@ def test_a_build_gets_arguments_and_secrets_of_dotenv_outside_its_command_line(c
 
     ((arguments, environment),) = builds
     assert {each.removeprefix("--build-arg=") for each in arguments if "--build-arg" in each} == {
-        "NPM_TOKEN",
+        "DEBUG=false",
         "HOME=/app",
         "DOCKER_HOST=tcp://build.invalid",
         "LICENCE=basic",
     }
-    assert (environment["NPM_TOKEN"], environment["LICENCE"]) == ("first-secret", "second-secret")
+    assert (environment.get("DEBUG"), environment["LICENCE"]) == (None, "secret")
     assert (environment["HOME"], environment.get("DOCKER_HOST")) == ("/home/ann", None)
