@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -253,6 +254,28 @@ async def test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones(
         with pytest.raises(ConnectionRefusedError):
             built.client.connect(built.address_of("one"), PORT)
         assert again(held)[0] == "red"
+
+
+async def test_a_client_that_reuses_the_port_of_an_unanswered_attempt_reaches_another_task(
+    built: Mesh,
+) -> None:
+    green = built.port(PORT, "green")
+    silent = ((built.tasks["green"].address + 100, TARGET),)
+
+    def connect(timeout: float) -> tuple[str, str]:
+        with socket.socket() as connection:
+            connection.settimeout(timeout)
+            connection.bind(("", 20000))
+            connection.connect((built.address_of("one"), PORT))
+            return again(connection)
+
+    await built.publish(replace(green, targets=silent))
+    with pytest.raises(TimeoutError):
+        built.client.host.run(lambda: connect(0.1))
+
+    await built.publish(replace(green, draining=silent))
+
+    assert built.client.host.run(lambda: connect(RESPONSE_TIMEOUT_SECONDS))[0] == "green"
 
 
 @pytest.mark.parametrize("others", [(), ("green",)], ids=["last", "one of two"])

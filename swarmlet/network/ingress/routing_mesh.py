@@ -177,6 +177,7 @@ class Ingress:
         changed = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
         await self._forget_flows(changed)
+        await self._forget_attempts(changed)
         await self._reset_connections(changed)
         self._ports = desired
         return repaired
@@ -302,6 +303,20 @@ class Ingress:
         if by_link:
             await self._host.run(lambda: conntrack.forget_published(by_link, INNER_END.ip))
             await self._namespace().run(lambda: conntrack.forget_ports(to_tasks, INNER_END.ip))
+
+    async def _forget_attempts(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
+        """Lets connection attempts that a task has not answered go to another one, once it takes none.
+
+        Otherwise, for two minutes, each client that happens to reuse the port would be sent there again.
+        """
+        inactive = {
+            target
+            for before, now in changed
+            if before is not None and now is not None and now.protocol != "udp"
+            for target in set(before.targets).difference(now.targets)
+        }
+        if inactive:
+            await self._namespace().run(lambda: conntrack.forget_attempts(inactive, INNER_END.ip))
 
     async def _reset_connections(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
         """Resets connections to tasks that are gone, whose clients would else wait a quarter of an hour.

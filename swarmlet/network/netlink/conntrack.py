@@ -133,6 +133,18 @@ def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]], place:
     _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
 
 
+def forget_attempts(inactive: Collection[tuple[IPv4Address, int]], place: IPv4Address) -> None:
+    """Removes unanswered connection attempts from the published ports of `place` to these backends."""
+    backends = {(address.packed, port) for address, port in inactive}
+
+    def is_stuck(flow: _Flow) -> bool:
+        leads_to = flow.ends[1], flow.answering_port
+        is_attempt = flow.protocol != socket.IPPROTO_UDP and not flow.is_connection
+        return is_attempt and flow.ends[0] == place.packed and leads_to in backends
+
+    _forget(is_stuck, {address for address, _ in backends}, socket.AF_INET, _UNANSWERED)
+
+
 def forget_published(is_published: Mapping[int, Callable[[IPv4Address], bool]], place: IPv4Address) -> None:
     """Removes UDP flows that should lead to `place` but do not, and those that do but no longer should.
 
