@@ -17,12 +17,13 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.rules.revision import is_held_back, is_unseen
 from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.clusterworld import ZONES, ClusterWorld, run_in
-from tests.sim.engine import BAD_IMAGES
+from tests.sim.engine import BAD_IMAGES, Engine
 from tests.sim.final_checks import broken_promises, differences
 from tests.sim.processes import Process
 from tests.sim.registers import Registers
 from tests.sim.schedule import Schedule, Step
 from tests.sim.users import GaveUp, Promises, User, Watching, a_spec
+from tests.sim.volumes import VolumeEngine
 
 SETTLE_SECONDS = 60.0
 LAST_WISHES_TIMEOUT_SECONDS = 60.0
@@ -45,7 +46,11 @@ class ClusterRun:
         self._busy = 0
 
     async def go(self) -> ClusterRun:
-        world = ClusterWorld(self.schedule.seed, **self.schedule.world)
+        world = ClusterWorld(
+            self.schedule.seed,
+            new_engine=VolumeEngine if self._has_volumes() else Engine,
+            **self.schedule.world,
+        )
         with exceptions_are_violations(world):
             try:
                 await self._live(world)
@@ -56,6 +61,9 @@ class ClusterRun:
                 self.lasted_seconds = world.time() - world.began
                 world.close()
         return self
+
+    def _has_volumes(self) -> bool:
+        return any("volume" in step.args for step in self.schedule.wishes)
 
     async def _live(self, world: ClusterWorld) -> None:
         seed = self.schedule.seed
@@ -165,7 +173,8 @@ async def make_wish(user: User, wish: Step, made: dict[str, str]) -> None:
     args = dict(wish.args)
     del args["user"]
     if wish.act == "create":
-        made[args["name"]] = await user.create(a_spec(**args))
+        must_complete = args.pop("must_complete", False)
+        made[args["name"]] = await user.create(a_spec(**args), must_complete=must_complete)
     elif wish.act in ("set_node", "remove_node"):
         if args["name"] in user.world.hosts:
             await getattr(user, wish.act)(**args)

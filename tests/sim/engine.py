@@ -2,7 +2,7 @@
 
 The engine outlives the daemon, as a real one does, so its tasks are on the world's
 loop and not on a process's. Images say how a task behaves: "ok", "slow", "stubborn",
-"crash", "flaky", "badstart", "reject" and "hang", each with any tag. Tasks of jobs that
+"crash", "flaky", "badstart", "reject", "hang" and "work", each with any tag. Tasks of jobs that
 would run for ever complete after a while, those of pre_start after the seconds in their argument.
 """
 
@@ -24,6 +24,8 @@ GOOD_IMAGES = ("ok", "slow", "stubborn", "flaky")
 BAD_IMAGES = ("crash", "badstart", "reject", "hang")
 LONG_JOB = "long:1"
 """The image of a job that runs for ever."""
+WORK = "work"
+"""An image that completes after a time in which its node can be lost."""
 HANG_SECONDS = 3600.0
 
 
@@ -83,6 +85,8 @@ class Engine(SimulatedRuntime):
                 return Behaviour(prepare_seconds=rng.uniform(0, 3), start_seconds=rng.uniform(0, 3))
             case "stubborn":
                 return Behaviour(stop_seconds=rng.choice([0.5, 3.0, 30.0]))
+            case "work":
+                return Behaviour(run_seconds=rng.uniform(5, 15), exit_code=0)
             case "crash":
                 return Behaviour(run_seconds=rng.uniform(0, 2), exit_code=1)
             case "badstart":

@@ -11,9 +11,9 @@ from copy import deepcopy
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.modes import is_job
-from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables, kind_of, slot_key
+from tests.sim import task_facts as facts
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.users import Promises, Watching
 
@@ -68,11 +68,13 @@ def services_are_as_asked(world: ClusterWorld) -> Iterator[str]:
             node = view.nodes.get(task.node_id)
             if node is None or node.spec.availability == pb.NODE_AVAILABILITY_DRAIN:
                 yield f"{name}: {task.id[:5]} runs on {task.node_id}, which is drained"
-            elif not node_matches(task.spec.placement.constraints, node):
+            elif not facts.meets(node, task.spec.placement.constraints):
                 yield f"{name}: {task.id[:5]} runs on {task.node_id} against its constraints"
         if service.spec.mode.WhichOneof("mode") == "replicated":
             desired = service.spec.mode.replicated.replicas
             slots = {str(t.slot) for t in running}
+            if facts.is_numbered(service.spec.task_template) and any(t.slot > desired for t in running):
+                yield f"{name}: scaling down has left other slots than the lowest ({sorted(slots)})"
         else:
             desired = sum(_takes_global(service, node) for node in view.nodes)
             slots = {t.node_id for t in running}
@@ -146,17 +148,21 @@ def _waiting_for_room(world: ClusterWorld, service: pb.Service) -> list[pb.Task]
 def _has_room(view: Tables, node: pb.Node, task: pb.Task) -> bool:
     if node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE or task.node_id not in ("", node.id):
         return False
-    occupying = [t for t in view.tasks.find("node", node.id) if taskstate.is_occupying(t)]
-    used = sum(t.spec.resources.reservations.nano_cpus for t in occupying)
-    free = node.description.resources.nano_cpus - used
-    return free >= task.spec.resources.reservations.nano_cpus and node_matches(
-        task.spec.placement.constraints, node
+    claims = [c.spec for c in view.volume_claims if c.spec.name in facts.written_volumes(task)]
+    if any(claim.node_id != node.id and not claim.released for claim in claims):
+        return False
+    others = [other for other in view.tasks.find("node", node.id) if facts.has_node(other)]
+    limit = task.spec.placement.max_replicas
+    if limit and sum(other.service_id == task.service_id for other in others) >= limit:
+        return False
+    return facts.meets(node, task.spec.placement.constraints) and not any(
+        facts.shortages(node, [task, *others])
     )
 
 
 def _takes_global(service: pb.Service, node: pb.Node) -> bool:
     constraints = service.spec.task_template.placement.constraints
-    return node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE and node_matches(constraints, node)
+    return node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE and facts.meets(node, constraints)
 
 
 def rollouts_have_ended(world: ClusterWorld) -> Iterator[str]:
@@ -209,7 +215,11 @@ def agents_say_what_is_stored(world: ClusterWorld) -> Iterator[str]:
 def balancers_lead_to_what_runs(world: ClusterWorld) -> Iterator[str]:
     """Every node leads to every task that runs for a published port, and to nothing else."""
     view = world.invariants.truth.view
-    published = {service.id for service in view.services if service.endpoint.ports}
+    published = {
+        service.id
+        for service in view.services
+        if any(port.publish_mode != pb.PUBLISH_MODE_HOST for port in service.endpoint.ports)
+    }
     serving = {
         t.id for t in view.tasks if t.service_id in published and not t.one_off and taskstate.is_running(t)
     }

@@ -17,16 +17,15 @@ from functools import partial
 from swarmlet.api import pb, taskstate
 from swarmlet.manager.dispatcher.draining import NODE_SECONDS
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
-from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Store
 from swarmlet.store.tables import kind_of, slot_key
 from swarmlet.store.verify import addresses_given_twice, overfull_slots, ports_given_twice
 from swarmlet.store.watch import Change
 from tests.sim.hosts import EPOCH, Host, SimManager
 from tests.sim.rollout_invariants import RolloutChecker
+from tests.sim.task_facts import meets
+from tests.sim.task_invariants import COMMIT_SECONDS_MAX, TaskChecker
 
-COMMIT_SECONDS_MAX = 1.0
-"""How far apart what was planned together may be committed."""
 OBEY_SECONDS = 5.0
 """How long, while nothing is broken, a task may still be started that is not wanted any more."""
 GIVE_UP_SECONDS = 10.0
@@ -69,6 +68,7 @@ class InvariantChecker:
         self._changes: list[tuple[int, str, str]] = []
         self._apart_at = float("-inf")
         self._rollouts = RolloutChecker(self.truth, hosts, self.violation)
+        self._tasks = TaskChecker(lambda: (h.engine for h in hosts.values()), self._loop.time, self.violation)
         self._is_by_user = False
         self._listening = ExitStack()
         self._listening.enter_context(self.truth.watching(self._hear))
@@ -85,6 +85,7 @@ class InvariantChecker:
         self._let_run.update(task.id for task in view.tasks if task.desired_state != pb.TASK_STATE_READY)
         self._starts_first.update(service.id for service in view.services)
         self._rollouts.restored()
+        self._tasks.begin_with([*view.nodes, *view.services, *view.tasks])
 
     def violation(self, text: str) -> None:
         self.violations.append(f"{self._loop.time() - 1000:.3f} {text}")
@@ -108,6 +109,7 @@ class InvariantChecker:
             self._is_by_user = bool(transaction.operation_id)
             self.authors = {each.author.name for each in transaction.revisions}
             self.truth.apply(index, data)
+            self._tasks.committed(transaction)
             if self.truth.operation_index(transaction.operation_id) == index:
                 self.operations[transaction.operation_id] = index
 
@@ -122,6 +124,7 @@ class InvariantChecker:
     def clock_is_set(self) -> None:
         """About to be: this is the last moment at which the clocks are as they were."""
         self._clocks_apart_at()
+        self._tasks.has_clock_jumped = True
 
     def lost_power(self, host: str) -> None:
         self._lost_power_at[host] = self._loop.time()
@@ -134,6 +137,7 @@ class InvariantChecker:
         self._started_at[host, task_id] = self._loop.time()
         self.check_slot_is_not_overrun(host, task_id)
         self._rollouts.task_started(self._task(host, task_id))
+        self._tasks.task_started(self._hosts[host].engine, self._task(host, task_id))
 
     def task_stopping(self, host: str, task_id: str) -> None:
         self.note(f"{host} stops {_name(self._task(host, task_id))}")
@@ -141,6 +145,7 @@ class InvariantChecker:
 
     def _hear(self, change: Change) -> bool:
         try:
+            self._tasks.hear(change.old, change.new)
             match change.old, change.new:
                 case pb.Task() as old, pb.Task() as new:
                     self.check_states_move_forward(old, new)
@@ -150,7 +155,6 @@ class InvariantChecker:
                         self.check_no_address_is_given_twice(new)
                     if new.status.state == pb.TASK_STATE_ASSIGNED and old.status.state < new.status.state:
                         self.check_assigned_node_is_fit(new)
-                        self.check_nothing_is_promised_twice(new)
                     if new.status.state == pb.TASK_STATE_RUNNING and old.status.state < new.status.state:
                         self.check_running_task_was_started(new)
                 case pb.Task() as old, None:
@@ -246,18 +250,6 @@ class InvariantChecker:
         changed_at = self._fitness_changed_at.get(task.node_id, 0.0)
         if self._loop.time() - changed_at > COMMIT_SECONDS_MAX and not _is_fit(node, task):
             self.violation(f"{_name(task)} was given to {task.node_id}, which is not fit for it")
-
-    def check_nothing_is_promised_twice(self, task: pb.Task) -> None:
-        node = self.truth.view.nodes.get(task.node_id)
-        tasks = self.truth.view.tasks.find("node", task.node_id)
-        used = sum(
-            t.spec.resources.reservations.nano_cpus
-            for t in tasks
-            # What takes another's place has its room once that has stopped.
-            if taskstate.is_occupying(t) and not (t.takes_place_of and t.id not in self._let_run)
-        )
-        if node is not None and used > node.description.resources.nano_cpus:
-            self.violation(f"{_name(task)} was given to {task.node_id}, which has no room for it")
 
     def check_running_task_was_started(self, task: pb.Task) -> None:
         """What is observed comes from the agent, which has it from the engine."""
@@ -392,7 +384,7 @@ def _is_fit(node: pb.Node | None, task: pb.Task, *, paused_too: bool = False) ->
     if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
         return paused_too
     is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-    return is_active and node_matches(task.spec.placement.constraints, node)
+    return is_active and meets(node, task.spec.placement.constraints)
 
 
 def _told(change: Change) -> str:

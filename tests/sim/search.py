@@ -23,6 +23,7 @@ from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.gapruns import gap_schedule, play_gaps
 from tests.sim.operatorruns import OperatorRun
 from tests.sim.operatorschedule import operator_schedule
+from tests.sim.placementschedule import placement_schedule
 from tests.sim.projectschedule import project_schedule
 from tests.sim.raftruns import play_raft, raft_schedule, weak_power_schedule
 from tests.sim.raftweather import play_weather, weather_schedule
@@ -33,11 +34,12 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "weak-power": weak_power_schedule,
     "weather": weather_schedule,
     "cluster": cluster_schedule,
+    "placement": placement_schedule,
     "gaps": gap_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
 }
-MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps", "weather")
+MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps", "weather", "placement")
 """The kinds of a search of all kinds, by turns."""
 TURNS_MIN = 2
 """What is played in any case, however soon the time is over on a busy machine."""
@@ -66,6 +68,7 @@ def play(schedule: Schedule) -> Outcome:
     with without_collection():
         players = {
             "cluster": _play_cluster,
+            "placement": _play_cluster,
             "gaps": _play_gaps,
             "operator": _play_operator,
             "project": _play_operator,

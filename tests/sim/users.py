@@ -98,16 +98,20 @@ class User:
 
     # ---- what people do
 
-    async def create(self, spec: pb.ServiceSpec) -> str:
-        response = await self.write("create_service", pb.CreateServiceRequest(spec=spec))
+    async def create(self, spec: pb.ServiceSpec, *, must_complete: bool = False) -> str:
+        """`must_complete`: as a stack deploys a service whose completion others wait for."""
+        request = pb.CreateServiceRequest(spec=spec)
+        if must_complete:
+            request.deployment.MergeFrom(pb.Deployment(id="first", key=spec.name, must_complete=True))
+        response = await self.write("create_service", request)
         return str(response.service_id)
 
     async def remove(self, service_id: str) -> None:
         await self.write("remove_service", pb.RemoveServiceRequest(service_id=service_id))
 
     async def update(self, service_id: str, **changes: Any) -> None:
-        """`image`, `replicas`, `autoscale`, `force`, `pre_start_timeout_seconds`; or one of `rebalance`,
-        `promote` and `rollback`. May be refused as out of sequence.
+        """`image`, `replicas`, `autoscale`, `max_replicas`, `force`, `pre_start_timeout_seconds`; or one of
+        `rebalance`, `promote` and `rollback`. May be refused as out of sequence.
         """
         got = await self.read("get_service", pb.GetServiceRequest(reference=service_id))
         request = pb.UpdateServiceRequest(service_id=service_id, version=got.service.version.index)
@@ -118,6 +122,8 @@ class User:
             request.spec.mode.replicated_job.total_completions = changes["replicas"]
         elif "replicas" in changes:
             request.spec.mode.replicated.replicas = changes["replicas"]
+        if "max_replicas" in changes:
+            request.spec.task_template.placement.max_replicas = changes["max_replicas"]
         if changes.get("force"):
             request.spec.task_template.force_update += 1
         if "autoscale" in changes:
@@ -224,6 +230,13 @@ def a_spec(
     condition: pb.RestartCondition.ValueType = pb.RESTART_CONDITION_ANY,
     attempts: int = 0,
     cpus: int = 0,
+    memory_gib: int = 0,
+    max_replicas: int = 0,
+    host_port: int = 0,
+    volume: str = "",
+    is_pinned: bool = False,
+    single_writer: bool = False,
+    is_named: bool = False,
     runs_to_end: bool = False,
     canary: int = 0,
     canary_wait_seconds: float = 0.0,
@@ -231,7 +244,7 @@ def a_spec(
 ) -> pb.ServiceSpec:
     """`port` is published; 0 lets the cluster choose one. `cpus` are reserved for each task.
 
-    What `runs_to_end` is a job.
+    What `runs_to_end` is a job. What `is_named` has its slot in its hostname.
     """
     spec = pb.ServiceSpec(name=name)
     if is_global:
@@ -245,6 +258,20 @@ def a_spec(
     template.restart_policy.max_attempts = attempts
     template.resources.reservations.nano_cpus = cpus * SECOND
     template.placement.constraints.extend(constraints)
+    template.resources.reservations.memory_bytes = memory_gib << 30
+    template.placement.max_replicas = max_replicas
+    if volume:
+        template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=volume, target="/data")
+    if is_pinned:
+        template.placement.pin_volumes = True
+    if single_writer:
+        template.placement.single_writer = True
+    if is_named:
+        template.container_spec.hostname = name + "-{{.Task.Slot}}"
+    if host_port:
+        spec.endpoint_spec.ports.add(
+            target_port=81, published_port=host_port, publish_mode=pb.PUBLISH_MODE_HOST
+        )
     for config in (spec.update_config, spec.rollback_config):
         config.parallelism = parallelism
         config.delay_ns = int(delay_seconds * SECOND)
