@@ -7,12 +7,13 @@ reinstated, and its stand-ins are removed, or it is given up, and stops without 
 
 Whatever else happens during the gap, such as a deployment or a restore, therefore needs to know nothing of
 this: it finds a task that was replaced, and `_is_wanted` finds what has changed. Nomad's `disconnect` block
-is the model. `scheduler.stand_ins` delays the stand-ins of tasks that must not run twice.
+is the model. `orchestrator.stand_ins` delays the stand-ins of tasks that must not run twice.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from copy import deepcopy
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
@@ -20,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_running, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.stand_ins import may_run_twice
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
@@ -30,8 +32,8 @@ from swarmlet.manager.orchestrator.tasks import (
     was_assigned,
 )
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.manager.scheduler.stand_ins import may_run_twice
 from swarmlet.manager.scheduler.volumes import Bindings
+from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.departure import REPORT_DELAY, describe_silence
 from swarmlet.store.store import Transaction
@@ -173,6 +175,8 @@ def _is_wanted(s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list
     """Whether the task would still run where it is if its node had never been down."""
     if s.node_fit(task) is not NodeFit.FITS or stopped_until(s.service, s.now) is not None:
         return False
+    if not _has_room(s, task):
+        return False
     # The volume may have been restored or claimed elsewhere, or be on its way there.
     binding = Bindings(s.view).of(task)
     if binding.problem or binding.node_id not in ("", task.node_id):
@@ -190,6 +194,25 @@ def _is_wanted(s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list
     # An update that is under way replaces it in order, so that it serves while the new image is pulled.
     is_unfinished = s.is_updating or s.is_paused or s.is_held_back
     return is_unfinished and all(other.spec == task.spec for other in started)
+
+
+def _has_room(s: PlanContext, task: pb.Task) -> bool:
+    """Whether the task fits beside those that its node is to run, under the service's present limit.
+
+    Of several that may return, the older ones come first. Tasks that wait for another's place have none yet.
+    """
+    node = s.node(task.node_id)
+    present = deepcopy(task)
+    present.spec.placement.max_replicas = s.service.spec.task_template.placement.max_replicas
+
+    def stays(other: pb.Task) -> bool:
+        if other.may_return:
+            return age_order(other) < age_order(task)
+        is_waiting = other.takes_place_of and other.desired_state == pb.TASK_STATE_READY
+        return is_desired_up(other) and not is_waiting and slot_key(other) != slot_key(task)
+
+    others = filter(stays, s.view.tasks.find("node", task.node_id))
+    return node is not None and not why_unfit(node, [present], beside=others, filters=ROOM_FILTERS)
 
 
 @edit

@@ -7,7 +7,7 @@ SwarmKit's (manager/scheduler/filter.go), except for the text after the colons.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from swarmlet.api import networks, pb
@@ -312,8 +312,8 @@ def reason_of(task: pb.Task) -> str:
 class Pipeline:
     """All filters that concern one task, in order; counts what each turned away."""
 
-    def __init__(self, task: pb.Task) -> None:
-        checks = ((each.reason, each.check_for(task)) for each in FILTERS)
+    def __init__(self, task: pb.Task, filters: Sequence[Filter] = FILTERS) -> None:
+        checks = ((each.reason, each.check_for(task)) for each in filters)
         self._checks = [(reason, check) for reason, check in checks if check is not None]
         self._refused: Counter[str] = Counter()
         self._lacking: defaultdict[str, Counter[str]] = defaultdict(Counter)

@@ -42,7 +42,7 @@ class Usage(NamedTuple):
     @classmethod
     def of(cls, task: pb.Task, generic: Sequence[pb.GenericResource]) -> Usage:
         reserved = task.spec.resources.reservations
-        counts = is_to_run(task.desired_state) and not task.one_off
+        counts = (is_to_run(task.desired_state) or task.may_return) and not task.one_off
         return cls(
             reserved.nano_cpus,
             reserved.memory_bytes,

@@ -16,6 +16,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import is_shutting_down
+from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import Revision, has_gates, is_rotation, revision_digest
 from swarmlet.rules.routes.router import availability_for
 
@@ -68,7 +69,8 @@ def task_changes(
     else:
         missing = spec.mode.replicated.replicas - len(taken)
         changes.created = list(islice(((n, "") for n in count(1) if (n, "") not in taken), max(missing, 0)))
-        changes.removed = [taken.pop(slot) for slot in _by_expendability(taken)[: max(-missing, 0)]]
+        order = sorted(taken, reverse=True) if has_identity(spec.task_template) else _by_expendability(taken)
+        changes.removed = [taken.pop(slot) for slot in order[: max(-missing, 0)]]
     for task in taken.values():
         (changes.replaced if revision.is_outdated(task) else changes.kept).append(task)
     return changes

@@ -5,7 +5,8 @@ which power fails while something is being written, with `--kind weather` one in
 must work on slow disks and bad links, with `--kind cluster` one of whole
 clusters, with `--kind placement` one in which services with every rule of placement are
 drained, updated and scaled during faults, with `--kind gaps` one of gaps, pauses and slow
-syncs, in which no task may stop without need, with `--kind operator` one of an operator's commands for a stack or a Compose
+syncs, in which no task may stop without need,
+with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
 by turns. Prints a line per violating seed with the command that replays it, then totals.
 Of the schedules that violate the same, the first is made as small as it can be and kept in

@@ -56,7 +56,7 @@ def written_volumes(task: pb.Task) -> set[str]:
         if mount.type == pb.MOUNT_TYPE_VOLUME
         and mount.source
         and not mount.read_only
-        and not any("folder" in label for label in mount.volume_options.labels)
+        and "io.swarmlet.folder" not in mount.volume_options.labels
     }
 
 

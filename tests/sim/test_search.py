@@ -44,6 +44,7 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("weak-power", "0-4"),
         ("weather", "0-4"),
         ("cluster", "8-9"),
+        ("placement", "7-9"),
         ("gaps", "0-3"),
         ("operator", "0-3"),
     ],

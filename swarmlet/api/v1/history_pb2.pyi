@@ -135,7 +135,7 @@ Global___ServiceRevision: _TypeAlias = ServiceRevision  # noqa: Y015
 
 @_typing.final
 class Deployment(_message.Message):
-    """The deployment of a stack, as one of its services took part in it. Only clients read it."""
+    """The deployment of a stack, as one of its services took part in it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -154,6 +154,7 @@ class Deployment(_message.Message):
     key: _builtins.str
     """The service's name in the files; empty for an edit, which does not know the following fields."""
     must_complete: _builtins.bool
+    """Others wait for its completion. The only field that managers read: such a task must not run twice."""
     commit: _builtins.str
     """The commit that the project's checkout was at; empty without git."""
     @_builtins.property

@@ -1712,6 +1712,7 @@ class NodeStatus(_message.Message):
     IS_FROM_BACKUP_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
     SILENT_SINCE_FIELD_NUMBER: _builtins.int
+    DOWN_SINCE_FIELD_NUMBER: _builtins.int
     GAPS_FIELD_NUMBER: _builtins.int
     REPORTS_DUE_AT_FIELD_NUMBER: _builtins.int
     RETURNED_AT_FIELD_NUMBER: _builtins.int
@@ -1727,6 +1728,10 @@ class NodeStatus(_message.Message):
     @_builtins.property
     def silent_since(self) -> _timestamp_pb2.Timestamp:
         """Of a node that is Down for lack of heartbeats: when the leader last heard from it."""
+
+    @_builtins.property
+    def down_since(self) -> _timestamp_pb2.Timestamp:
+        """Of a node that is Down: when it was marked so. Absent if an older leader did that."""
 
     @_builtins.property
     def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeGap]:
@@ -1751,13 +1756,14 @@ class NodeStatus(_message.Message):
         is_from_backup: _builtins.bool = ...,
         caller: Global___NodeCaller | None = ...,
         silent_since: _timestamp_pb2.Timestamp | None = ...,
+        down_since: _timestamp_pb2.Timestamp | None = ...,
         gaps: _abc.Iterable[Global___NodeGap] | None = ...,
         reports_due_at: _timestamp_pb2.Timestamp | None = ...,
         returned_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "down_since", b"down_since", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "down_since", b"down_since", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

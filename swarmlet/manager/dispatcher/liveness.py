@@ -175,7 +175,7 @@ class Liveness:
         if (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
             return
         async with self._locks[node_id]:
-            await self._store.update(functools.partial(_set_down, node_id, reason, None))
+            await self._store.update(functools.partial(_set_down, node_id, reason, None, self._now()))
             self.removed(node_id)
         log.warning("node is not ready", node=node_id, hostname=node.description.hostname, reason=reason)
 
@@ -282,7 +282,9 @@ class Liveness:
             reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
             silent_since = None if grace_seconds else self._last_heard(node_id)
             try:
-                await self._store.update(functools.partial(_set_down, node_id, reason, silent_since))
+                await self._store.update(
+                    functools.partial(_set_down, node_id, reason, silent_since, self._now())
+                )
             except SwarmletError as error:
                 log.warning("could not store that a node is down", node=node_id, error=str(error))
                 self._deadlines[node_id] = self._clock.time() + RETRY_SECONDS
@@ -378,14 +380,18 @@ def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
 
 def _set_expired(node_id: str, now: datetime, transaction: Transaction) -> None:
     if _is_newly_expired(transaction.get(pb.Node, node_id) or pb.Node(), now):
-        _set_down(node_id, CERTIFICATE_EXPIRED, None, transaction)
+        _set_down(node_id, CERTIFICATE_EXPIRED, None, now, transaction)
 
 
-def _set_down(node_id: str, reason: str, silent_since: datetime | None, transaction: Transaction) -> None:
+def _set_down(
+    node_id: str, reason: str, silent_since: datetime | None, now: datetime, transaction: Transaction
+) -> None:
     node = transaction.get(pb.Node, node_id)
     if node is None or (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
         return
     with transaction.edit(node) as changed:
+        if node.status.state != pb.NODE_STATE_DOWN:
+            changed.status.down_since.FromDatetime(now)
         changed.status.state = pb.NODE_STATE_DOWN
         changed.status.message = reason
         changed.status.ClearField("silent_since")

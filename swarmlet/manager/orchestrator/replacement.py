@@ -24,6 +24,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import Plan
+from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.project_files import folder_names
 from swarmlet.store.tables import data_of
 
@@ -135,9 +136,10 @@ def may_be_joined(s: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
 def _is_evacuated(s: PlanContext, task: pb.Task) -> bool:
     """Whether the task's node is drained or shuts down, and one more of its kind does no harm.
 
-    All replicas may be on that node. A single one, or one with data, may rely on never running twice.
+    All replicas may be on that node. A single one, or one with data or a name, may rely on running once.
     """
     node = s.view.nodes.get(task.node_id)
     has_data = bool(data_of(task).difference(folder_names(task.spec.container_spec)))
     is_one_of_many = s.service.spec.mode.replicated.replicas > 1 and not has_data and not is_exclusive(task)
-    return node is not None and is_drained(node, task.endpoint.spec) and is_one_of_many
+    is_interchangeable = is_one_of_many and not has_slot_hostname(task.spec)
+    return node is not None and is_drained(node, task.endpoint.spec) and is_interchangeable

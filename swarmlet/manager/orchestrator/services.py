@@ -23,6 +23,7 @@ from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, Plan
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.rules.routes.router import availability_for, why_no_routes
 from swarmlet.store.tables import Tables, data_of, slot_key
@@ -189,9 +190,14 @@ def _plan_replicated(s: PlanContext, plan: Plan) -> Iterator[None]:
 def _superfluous(
     s: PlanContext, slots: list[SlotTasks], count: int
 ) -> Generator[None, None, list[SlotTasks]]:
-    """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest."""
+    """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest.
+
+    Replicas with an identity go from the highest down: their peers know them by their numbers.
+    """
     if count <= 0:
         return []
+    if has_identity(s.service.spec.task_template):
+        return sorted(slots, key=lambda slot: slot.number)[-count:]
     on_node: dict[str, int] = {}
     order: list[tuple[bool, int, int, SlotTasks]] = []
     for slot in sorted(slots, key=lambda slot: slot.number):

@@ -19,6 +19,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import exclusive_resources, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
+from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
@@ -35,6 +36,7 @@ from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import data_of, slot_key
+from swarmlet.store.volumes import claimed_keys
 
 STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
@@ -85,7 +87,7 @@ def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime
     """How long, at least, `task` waits for a predecessor that is still being stopped; None: not at all."""
     is_near = predecessor.node_id == task.node_id
     if s.node_fit(predecessor) is NodeFit.LOST and not is_near:
-        return None
+        return _waits_for_lost(s, task, predecessor)
     container = predecessor.spec.container_spec
     has_grace = container.HasField("stop_grace_period_ns")
     grace_ns = container.stop_grace_period_ns if has_grace else STOP_GRACE_PERIOD_NS
@@ -101,6 +103,15 @@ def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime
     needs_its_place = is_near and (not is_scaled_away or bool(data_of(task) & data_of(predecessor)))
     has_to_wait = needs_its_place or exclusive_resources.exclude_each_other(task, predecessor)
     return s.now + STOP_WAIT_MAX if has_to_wait else None
+
+
+def _waits_for_lost(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
+    node = s.node(predecessor.node_id)
+    # A task with a claim is on another node only because a user has sent it there.
+    if node is None or claimed_keys(s.view, task):
+        return None
+    until = awaited_until(s.view, predecessor, node)
+    return None if until is None or is_over(until, STAND_IN_DELAY, s.now) else until
 
 
 def _may_overlap(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:

@@ -17,6 +17,7 @@ from swarmlet.api.defaults import STICKY_WAIT_NS
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import TASKS_HELD
 from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.predecessors import (
@@ -26,7 +27,6 @@ from swarmlet.manager.scheduler.predecessors import (
     replaced_on_nodes,
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
-from swarmlet.manager.scheduler.stand_ins import STAND_IN_DELAY, absent_tasks, may_run_twice
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
@@ -94,10 +94,9 @@ class _Pass:
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
         """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
-        return self.waits_since(time_of(task.created_at), duration)
+        return self.waits_until(time_of(task.created_at) + duration, duration)
 
-    def waits_since(self, since: datetime, duration: timedelta) -> bool:
-        until = since + duration
+    def waits_until(self, until: datetime, duration: timedelta) -> bool:
         if is_over(until, duration, self.now):
             return False
         self.plan.requeue_at(until)
@@ -163,13 +162,13 @@ def _wait_for_absent(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bo
         if node.status.state != pb.NODE_STATE_DOWN:
             # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
             return True
-        # Sticky volumes have a wait of their own.
-        if may_run_twice(p.view, absent) or task.spec.placement.sticky_volumes:
+        until = awaited_until(p.view, absent, node)
+        if until is None:
             continue
         # A bound task waits for its volume's node, or was sent to another one by a user.
         binding = p.bindings.of(task)
         is_bound = bool(binding.node_id or binding.problem)
-        if not is_bound and p.waits_since(time_of(absent.node_lost_at), STAND_IN_DELAY):
+        if not is_bound and p.waits_until(until, STAND_IN_DELAY):
             waiting = (
                 f"waits for {p.view.hostname(node.id)}, which is down and may still run the task before it; "
                 f"after {STAND_IN_DELAY.total_seconds():.0f}s it starts elsewhere"

@@ -33,6 +33,7 @@ def start(cluster, service):
 def go_down(cluster, task):
     def mark(node):
         node.status.state, node.status.message = pb.NODE_STATE_DOWN, HEARTBEAT_FAILURE
+        node.status.down_since.FromDatetime(cluster.now)
         node.status.silent_since.FromDatetime(cluster.now - timedelta(seconds=3))
 
     cluster.unreachable.add(task.node_id)
@@ -85,6 +86,18 @@ def with_policy(service, condition):
     return service
 
 
+def member():
+    service = a_service()
+    service.spec.task_template.container_spec.hostname = "web-{{.Task.Slot}}"
+    return service
+
+
+def sticky_job():
+    service = a_job()
+    service.spec.task_template.placement.sticky_volumes = True
+    return service
+
+
 def constrained():
     service = a_service()
     service.spec.task_template.placement.constraints.append("node.hostname==a")
@@ -132,7 +145,7 @@ def test_a_task_that_nothing_can_replace_outlasts_any_gap(cluster, make):
     assert ids(cluster.running(task.service_name)) == ids(cluster.tasks(task.service_name)) == before
 
 
-@pytest.mark.parametrize("make", [a_job, unpinned, on_a_path])
+@pytest.mark.parametrize("make", [a_job, unpinned, on_a_path, member, sticky_job])
 def test_work_and_data_wait_half_a_minute_for_their_node(cluster, make):
     task = start(cluster, make())
     name = task.service_name
@@ -147,7 +160,7 @@ def test_work_and_data_wait_half_a_minute_for_their_node(cluster, make):
     assert ids(cluster.running(name)) == ids(cluster.tasks(name)) == [task.id]
 
 
-@pytest.mark.parametrize("make", [a_job, unpinned, on_a_path])
+@pytest.mark.parametrize("make", [a_job, unpinned, on_a_path, member])
 def test_work_and_data_that_have_started_elsewhere_never_go_back(cluster, make):
     task = start(cluster, make())
 
@@ -155,6 +168,59 @@ def test_work_and_data_that_have_started_elsewhere_never_go_back(cluster, make):
 
     assert [each.node_id != task.node_id for each in cluster.serving(task.service_name)] == [True]
     assert stored(cluster, task).status.state == pb.TASK_STATE_SHUTDOWN
+
+
+@pytest.mark.parametrize("must_complete", [True, False])
+def test_a_service_whose_completion_others_await_gets_no_stand_in_at_once(cluster, must_complete):
+    task = start(cluster, with_policy(a_service(), pb.RESTART_CONDITION_ON_FAILURE))
+    deployment = pb.Deployment(key="web", must_complete=must_complete)
+    cluster.view.history.add_revision(pb.ServiceRevision(service_id=task.service_id, deployment=deployment))
+
+    go_down(cluster, task)
+    cluster.run(29)
+
+    assert bool(cluster.running()) is not must_complete
+
+
+@pytest.mark.parametrize("make", [a_job, on_a_path, member])
+def test_a_task_that_was_told_to_stop_on_a_silent_node_is_awaited_as_long(cluster, make):
+    task = start(cluster, make())
+    cluster.unreachable.add(task.node_id)
+    drain(cluster, task)
+    cluster.run(3)
+
+    go_down(cluster, task)
+    cluster.run(29)
+    assert not cluster.running(task.service_name)
+    cluster.run(3)
+
+    assert cluster.running(task.service_name)
+
+
+def test_a_waiting_replica_does_not_take_the_place_of_one_that_may_return(cluster):
+    service = a_service(replicas=3)
+    service.spec.task_template.placement.max_replicas = 1
+    task = start(cluster, service)
+    before = sorted(ids(cluster.running()))
+
+    gap(cluster, task, 6)
+
+    assert sorted(ids(cluster.running())) == before
+
+
+def test_only_as_many_tasks_return_as_a_limit_allows_that_was_lowered_in_the_gap(cluster):
+    service = constrained()
+    service.spec.mode.replicated.replicas = 2
+    task = start(cluster, service)
+    before = ids(cluster.running())
+    go_down(cluster, task)
+
+    change(cluster, cluster.service(), lambda s: setattr(s.spec.task_template.placement, "max_replicas", 1))
+    come_back(cluster, task)
+    cluster.run(15)
+
+    (left,) = cluster.serving()
+    assert left.id in before
 
 
 def test_a_new_leader_continues_the_wait_and_reinstates_the_task(cluster):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from copy import deepcopy
 
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, REPLICATED
+from swarmlet.stack.tasks import task_changes
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
 
@@ -77,6 +79,29 @@ def test_scaling_down_prefers_slots_that_do_not_run() -> None:
         cluster.run(10)
 
         assert [t.slot for t in cluster.running()] == [2, 3]
+
+
+@pytest.mark.parametrize("names_slot", ["hostname", "volume"])
+def test_scaling_down_keeps_the_lowest_slots_of_replicas_with_an_identity(names_slot: str) -> None:
+    web = a_service("web", replicas=5)
+    container = web.spec.task_template.container_spec
+    if names_slot == "hostname":
+        container.hostname = "web-{{ .Task.Slot }}"
+    else:
+        container.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data-{{.Task.Slot}}", target="/data")
+    with Cluster(a_node(), web) as cluster:
+        cluster.run(2)
+        cluster.report(cluster.running()[1], pb.TASK_STATE_FAILED)
+        cluster.run(1)
+        smaller = deepcopy(web.spec)
+        smaller.mode.replicated.replicas = 3
+        previewed = task_changes(web.spec, smaller, cluster.tasks(), {}).removed
+
+        cluster.update_service(replicas=3)
+        cluster.run(10)
+
+        assert [t.slot for t in cluster.running()] == [1, 2, 3]
+        assert [t.slot for t in previewed] == [5, 4]
 
 
 def test_scaling_down_leaves_the_nodes_evenly_used() -> None:

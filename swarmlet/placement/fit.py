@@ -1,0 +1,53 @@
+"""Asks the scheduler's filters whether tasks fit a node, for those who choose or restore a place."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+
+from swarmlet.api import pb
+from swarmlet.placement.filters import FILTERS, Filter, Pipeline
+from swarmlet.placement.node_set import NodeInfo
+
+ROOM_FILTERS = tuple(each for each in FILTERS if each.reason in ("resources", "host_port", "max_replicas"))
+"""What tasks compete for. A task that runs already needs nothing else of the filters."""
+NEW_DATA_FILTERS = tuple(each for each in FILTERS if each.reason != "superseded")
+"""For a node that is about to get a volume's data, which replaces any superseded copy that it has."""
+
+
+class Room(IntEnum):
+    """How well tasks that must share a node fit there; more is better."""
+
+    ONE_BY_ONE = 0
+    WHEN_EMPTY = 1
+    NOW = 2
+
+
+def why_unfit(
+    node: pb.Node,
+    tasks: Iterable[pb.Task],
+    *,
+    beside: Iterable[pb.Task] = (),
+    filters: Sequence[Filter] = NEW_DATA_FILTERS,
+) -> str:
+    """Says why the node cannot run all these tasks at once, beside the given ones; empty if it can."""
+    account = NodeInfo(node, beside)
+    for task in tasks:
+        if reason := Pipeline(task, filters).rejection_reason(account):
+            return f"service {task.service_name} cannot run on {node.description.hostname} ({reason})"
+        account.reserve(task)
+    return ""
+
+
+def why_never_fit(
+    node: pb.Node, tasks: Iterable[pb.Task], *, filters: Sequence[Filter] = NEW_DATA_FILTERS
+) -> str:
+    """Says why one of the tasks could not run on the node even alone; empty if each could."""
+    return next(filter(None, (why_unfit(node, [task], filters=filters) for task in tasks)), "")
+
+
+def room_for(node: pb.Node, tasks: Sequence[pb.Task], beside: Iterable[pb.Task]) -> Room:
+    """Ranks a node that could run each of the tasks. `beside` are the others that it has."""
+    if not why_unfit(node, tasks, beside=beside):
+        return Room.NOW
+    return Room.ONE_BY_ONE if why_unfit(node, tasks) else Room.WHEN_EMPTY
