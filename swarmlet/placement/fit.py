@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 
 from swarmlet.api import pb
 from swarmlet.placement.filters import FILTERS, Filter, Pipeline
 from swarmlet.placement.node_set import NodeInfo
+
+NetworkLookup = Callable[[str], pb.Network | None]
 
 ROOM_FILTERS = tuple(each for each in FILTERS if each.reason in ("resources", "host_port", "max_replicas"))
 """What tasks compete for. A task that runs already needs nothing else of the filters."""
@@ -51,3 +53,24 @@ def room_for(node: pb.Node, tasks: Sequence[pb.Task], beside: Iterable[pb.Task])
     if not why_unfit(node, tasks, beside=beside):
         return Room.NOW
     return Room.ONE_BY_ONE if why_unfit(node, tasks) else Room.WHEN_EMPTY
+
+
+def model_task(service: pb.Service, slot: tuple[int, str], networks: NetworkLookup | None = None) -> pb.Task:
+    """Returns a pending task of the service, without an id. `slot` is a number, or a global task's node."""
+    spec = service.spec
+    task = pb.Task(
+        service_id=service.id,
+        service_name=spec.name,
+        service_labels=spec.labels,
+        slot=slot[0],
+        node_id=slot[1],
+        spec=spec.task_template,
+        spec_version=service.spec_version,
+        endpoint=pb.Endpoint(spec=spec.endpoint_spec, ports=spec.endpoint_spec.ports),
+        desired_state=pb.TASK_STATE_RUNNING,
+        status=pb.TaskStatus(state=pb.TASK_STATE_PENDING),
+    )
+    for attachment in spec.task_template.networks:
+        if networks is not None and (network := networks(attachment.target)) is not None:
+            task.networks_attachments.add(network=network)
+    return task

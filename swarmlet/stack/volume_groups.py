@@ -1,7 +1,8 @@
-"""Keeps the pinned volumes and paths of a stack together if services connect them. Pure.
+"""Keeps the pinned volumes and paths of a stack together if services connect them.
 
 The scheduler places one task at a time. If a database and an application each claimed a volume, on
-different nodes, a backup service that mounts both could never run.
+different nodes, a backup service that mounts both could never run. Nor could the database, if the application
+claimed a volume of both on a node that is too small for it.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ from copy import deepcopy
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
-from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names, is_folder
 from swarmlet.rules.storage import Storage, is_shared, written_paths
 from swarmlet.rules.volumes import describe_volumes, local_mounts
+from swarmlet.stack.volume_nodes import VolumeNodes
+
+_REASONS_MAX = 3
 
 
 def plan_claims(
     specs: Collection[pb.ServiceSpec],
     volumes: Collection[pb.Volume],
-    nodes: Collection[pb.Node],
+    nodes: VolumeNodes,
     *,
     pins_paths: bool = False,
     deployed: Collection[pb.ServiceSpec] = (),
@@ -31,7 +34,7 @@ def plan_claims(
     """Returns the node for each new volume or path that must be claimed before the services are created.
 
     `deployed` are the stack's present services. Raises FailedPrecondition if volumes that must be together
-    are on different nodes.
+    are on different nodes, or if their services fit on no node together.
     """
     copies = Counter(volume.name for volume in volumes)
     paths = {
@@ -40,7 +43,7 @@ def plan_claims(
         for path in written_paths(pb.Task(spec=spec.task_template))
         if path in _pinned_names(spec, {path})
         and copies[path] <= 1
-        and not any(is_shared(n, path) for n in nodes)
+        and not any(is_shared(n, path) for n in nodes.nodes)
     }
     folders = {name for spec in specs for name in _folders(spec)}
     folders -= {name for spec in specs if _may_spread(spec) for name in _folders(spec)}
@@ -58,7 +61,7 @@ def plan_claims(
 
 def _are_together(specs: Iterable[pb.ServiceSpec], volumes: Collection[pb.Volume], links: Set[str]) -> bool:
     try:
-        _plan(specs, volumes, (), links)
+        _plan(specs, volumes, VolumeNodes(()), links)
     except FailedPrecondition:
         return False
     return True
@@ -79,7 +82,7 @@ def _with_unnamed(spec: pb.ServiceSpec, volumes: Iterable[pb.Volume]) -> pb.Serv
 def _plan(
     specs: Iterable[pb.ServiceSpec],
     volumes: Collection[pb.Volume],
-    nodes: Collection[pb.Node],
+    nodes: VolumeNodes,
     links: Set[str],
 ) -> dict[str, pb.Node]:
     """`links` are the paths and project folders that connect services as volumes do."""
@@ -103,14 +106,50 @@ def _plan(
                 f"services share {describe_volumes(names)}, which are on different nodes ({places}): "
                 'bring them together with "swarmlet volume move"'
             )
-        if all(each == names for each in used) or (not holders and set.intersection(*used)):
-            continue  # the first task's choice holds for all
-        candidates = [node for node in nodes if (node.id in holders if holders else is_eligible(node, group))]
-        if candidates:
+        new = sorted(names - known.keys())
+        if not new:
+            continue
+        # If all services share a volume, the first task's node is that of all.
+        is_bound = all(each == names for each in used) or (not holders and bool(set.intersection(*used)))
+        if holders:
+            candidates = _home_of(holders.pop(), new, group, nodes)
+            is_scheduler_right = is_bound
+        else:
+            candidates = nodes.best(group)
+            open_ids = {node.id for node in nodes.open_to_first(group)}
+            if open_ids and not candidates:
+                raise _no_common_node(names, group, nodes)
+            is_scheduler_right = is_bound and open_ids <= {node.id for node in candidates}
+        if candidates and not is_scheduler_right:
             node = min(candidates, key=lambda node: (load[node.id], node.id))
-            claims |= dict.fromkeys(sorted(names - known.keys()), node)
-            load[node.id] += len(names - known.keys())
+            claims |= dict.fromkeys(new, node)
+            load[node.id] += len(new)
+            nodes = nodes.with_group(node, group)
     return claims
+
+
+def _home_of(
+    node_id: str, new: Sequence[str], group: Sequence[pb.ServiceSpec], nodes: VolumeNodes
+) -> list[pb.Node]:
+    """Returns the node with the group's other volumes, if it is in the swarm. Raises if it is too small."""
+    homes = [node for node in nodes.nodes if node.id == node_id]
+    for home in homes:
+        if reason := nodes.why_too_small(home, group):
+            raise FailedPrecondition(
+                f"new {describe_volumes(new)} must be with the other volumes of the same services, but "
+                f'{reason}: take those to a larger node with "swarmlet volume move", or reserve less'
+            )
+    return homes
+
+
+def _no_common_node(
+    names: Set[str], group: Sequence[pb.ServiceSpec], nodes: VolumeNodes
+) -> FailedPrecondition:
+    reasons = sorted(nodes.refusal(node, group) for node in nodes.nodes)[:_REASONS_MAX]
+    return FailedPrecondition(
+        f"services share {describe_volumes(names)}, but no node can run them all: {'; '.join(reasons)}. "
+        "Change their constraints or reservations, or add a node"
+    )
 
 
 def _pinned_names(spec: pb.ServiceSpec, links: Set[str]) -> set[str]:
@@ -148,13 +187,3 @@ def _groups(specs: Iterable[pb.ServiceSpec], links: Set[str]) -> list[list[pb.Se
             members = [member for _, others in joined for member in others]
             groups.append((names.union(*(others for others, _ in joined)), [*members, spec]))
     return [members for _, members in groups]
-
-
-def is_eligible(node: pb.Node, group: Sequence[pb.ServiceSpec]) -> bool:
-    """Whether the node can run all these services now."""
-    return (
-        node.status.state == pb.NODE_STATE_READY
-        and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-        and node.description.engine.runtime == "docker"
-        and all(node_matches(spec.task_template.placement.constraints, node) for spec in group)
-    )

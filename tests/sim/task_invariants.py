@@ -59,6 +59,8 @@ class TaskChecker:
         self._replacements: defaultdict[str, dict[str, _Replacement]] = defaultdict(dict)
         """By service and task, until that task runs or ends."""
         self._may_start_first: set[str] = set()
+        self._joined: set[str] = set()
+        """The tasks beside which another has started because the user has chosen start-first."""
         self._node_changed_at: dict[str, float] = {}
         self._let_run_at: dict[str, float] = {}
         self._unwanted_at: dict[str, float] = {}
@@ -219,6 +221,8 @@ class TaskChecker:
         if let_run_at - lost_at >= STAND_IN_SECONDS or let_run_at - unwanted_at >= STOP_SECONDS:
             return
         if other.id not in self._lost_at and task.service_id in self._may_start_first:
+            self._joined.add(other.id)
+        if other.id in self._joined:
             return
         self._violation(f"{self._must_not_run_twice(task)} runs twice too soon {names}")
 

@@ -6,19 +6,21 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmlet.api.taskstate import is_desired
+from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.control.operations.snapshots import is_dump_of, writers_of, written_keys
 from swarmlet.control.operations.volume_calls import node_with
-from swarmlet.control.operations.volume_moves import is_kept_name
+from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import copies_of, key_of
+from swarmlet.placement.fit import model_task, room_for, why_never_fit
 from swarmlet.rules.backups.databases import DATABASES, can_load
 from swarmlet.rules.backups.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
-from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, import_name
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claim_of, claimed_keys, placement_of, users_of
+from swarmlet.store.volumes import claim_of, claimed_keys, ignores_claims, users_of
+
+_REASONS_MAX = 3
 
 
 @dataclass
@@ -142,22 +144,30 @@ def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, 
 
 def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> list[pb.Node]:
     """Returns the nodes that could run the volume's tasks. Raises FailedPrecondition if there is none."""
-    users = [task for task in users_of(view, key) if is_desired(task)]
     claims = [claim.spec for claim in view.volume_claims.find("name", key.name) if not claim.spec.released]
     taken = {claim.node_id for claim in claims if claim.replica != key.replica}
-    placements = [placement_of(view, task) for task in users]
-    placements.append((service or pb.Service()).spec.task_template.placement)
-    nodes = [
-        node
-        for node in view.nodes
-        if node.status.state == pb.NODE_STATE_READY
-        and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-        and node.id not in taken
-        and all(node_matches(placement.constraints, node) for placement in placements)
-    ]
+    tasks = _tasks_to_run(view, key, service)
+    refusals = {node.id: why_never_fit(node, tasks) for node in view.nodes if node.id not in taken}
+    nodes = [node for node in view.nodes if refusals.get(node.id) == ""]
     if not nodes:
-        raise FailedPrecondition(f"no active node meets the constraints of the services of volume {key.name}")
+        reasons = "; ".join(sorted(refusals.values())[:_REASONS_MAX]) or "each has another replica's volume"
+        raise FailedPrecondition(f"no node can run the services of volume {key.name}: {reasons}")
     return nodes
+
+
+def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> list[pb.Task]:
+    """The tasks that will follow the volume, and one of each of its services that has none at the moment."""
+    tasks = following_tasks(view, key)
+    followers = (
+        each
+        for each in writers_of(view, key)
+        if not (_is_global(each) or ignores_claims(each.spec.task_template.placement))
+    )
+    services = {each.id: each for each in (*followers, service) if each is not None}
+    idle = (each for each in services.values() if all(task.service_id != each.id for task in tasks))
+    tasks += (model_task(each, (1, ""), view.networks.get) for each in idle)
+    # Without any service, it still has to be a node that takes tasks.
+    return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
 
 
 def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> pb.Node:
@@ -173,6 +183,8 @@ def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None
     successors = {
         host.hostname for host in require_cluster(view).recovery.hosts if claimed_id in host.replaces
     }
+    tasks = _tasks_to_run(view, key, service)
+    user_ids = {task.id for task in users}
     return max(
         candidates(view, key, service),
         key=lambda node: (
@@ -180,6 +192,7 @@ def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None
             any(task.node_id == node.id for task in users),
             node.id in with_others,
             node.description.hostname in successors,
+            room_for(node, tasks, (t for t in view.tasks.find("node", node.id) if t.id not in user_ids)),
             key.name in node.description.volumes.names,
             node.description.hostname,
         ),

@@ -14,17 +14,16 @@ from swarmlet.api.updatestate import UPDATING
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
-from swarmlet.rules.constraints import node_matches
+from swarmlet.placement.fit import model_task, why_never_fit
 from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.tables import Tables
+from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import (
     awaited_claims,
     can_mark,
     claim_of,
     holders_of,
     is_superseded,
-    placement_of,
     users_of,
     way_off_node,
     write_claim,
@@ -33,6 +32,8 @@ from swarmlet.util.quantities import format_size
 
 SPARE_BYTES = 16 << 20
 """What the target's disk must have left after the move."""
+
+_MAKE_FIT = "choose another node, or first let the service run on both"
 
 
 async def move_volume(
@@ -116,11 +117,19 @@ def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
     if not can_mark(node):
         raise FailedPrecondition(f"node {hostname} is down, or its version of Swarmlet is too old")
     _check_target(view, key, node)
+    if reason := why_never_fit(node, following_tasks(view, key)):
+        raise FailedPrecondition(f"{reason}: {_MAKE_FIT}")
+
+
+def following_tasks(view: Tables, key: VolumeKey) -> list[pb.Task]:
+    """Returns a task for each slot that follows the volume to another node, as its service is now."""
+    tasks = {}
     for task in filter(is_desired, users_of(view, key)):
-        if not node_matches(placement_of(view, task).constraints, node):
-            raise FailedPrecondition(
-                f"service {task.service_name} has constraints that {hostname} does not meet"
-            )
+        service = None if task.one_off else view.services.get(task.service_id)
+        tasks[slot_key(task)] = (
+            task if service is None else model_task(service, (task.slot, ""), view.networks.get)
+        )
+    return list(tasks.values())
 
 
 def kept_name(name: str, now: datetime) -> str:
@@ -172,8 +181,10 @@ def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
         service = view.services.get(task.service_id)
         if service is None or not (is_occupying(task) or is_desired(task)):
             continue
-        if reason := _refusal_reason(service, task, source, target, follows_claim=task.id in users):
+        if reason := _refusal_reason(service, task, source, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
+    if reason := why_never_fit(target, following_tasks(view, key)):
+        raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_MAKE_FIT}")
     return source
 
 
@@ -189,13 +200,11 @@ def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
             raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
 
 
-def _refusal_reason(
-    service: pb.Service, task: pb.Task, source: pb.Node, target: pb.Node, *, follows_claim: bool
-) -> str:
+def _refusal_reason(service: pb.Service, task: pb.Task, source: pb.Node, *, follows_claim: bool) -> str:
     """Why this task prevents the move; empty if it does not.
 
     A move stops the volume's tasks, and lets them start again on the target. It is refused if a task would
-    go on writing to the source, would lose its work by the stop, or could not start on the target.
+    go on writing to the source, or would lose its work by the stop.
     """
     if not follows_claim:
         writes = any(
@@ -214,8 +223,6 @@ def _refusal_reason(
         return "is a job that uses it now; wait until that is done"
     if task.node_id not in ("", source.id) and is_desired(task):
         return "uses another node's copy; restart that service first"
-    if not node_matches(service.spec.task_template.placement.constraints, target):
-        return "has constraints that the target does not meet; let them allow both nodes first"
     return ""
 
 

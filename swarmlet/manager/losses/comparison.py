@@ -20,8 +20,8 @@ from swarmlet.manager.losses.advice import COPIED_EARLY, NO_DATA, how_to_copy, h
 from swarmlet.manager.losses.change import is_stopped
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import Data, SlotData, filled_at
-from swarmlet.manager.scheduler.trial import model_task
 from swarmlet.placement.filters import VOLUME, Pipeline
+from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names, writable_copies
 from swarmlet.rules.storage import Storage, claimable_names, finds_data, is_shared, mounts_by_target, name_for

@@ -16,7 +16,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.manager.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
 from swarmlet.manager.losses.change import Change, is_same_program, is_stopped
 from swarmlet.manager.losses.slots import filled_at
-from swarmlet.manager.scheduler.trial import model_task
+from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.losses import loses_data
 from swarmlet.rules.storage import Storage, claimable_names, name_for

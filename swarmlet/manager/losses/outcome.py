@@ -18,8 +18,9 @@ from swarmlet.control.validation.holds import saved_holds
 from swarmlet.manager.losses.change import Change, is_stopped
 from swarmlet.manager.losses.slots import SlotData, slots_with_data
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
-from swarmlet.manager.scheduler.trial import Trial, model_task
+from swarmlet.manager.scheduler.trial import Trial
 from swarmlet.manager.volume_claims import VolumeClaims
+from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.project_files import writable_copies

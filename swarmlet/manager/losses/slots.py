@@ -13,7 +13,7 @@ from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.losses.change import is_stopped
 from swarmlet.manager.orchestrator.tasks import age_order
-from swarmlet.manager.scheduler.trial import model_task
+from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.storage import Storage, is_shared, name_for, written_paths

@@ -20,6 +20,7 @@ from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX, Controller, Key
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY
 from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.fit import model_task
 from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.stack.tasks import Slot, slot_of, slots_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables, unwrap
@@ -149,31 +150,11 @@ class Trial:
 
     def _task(self, service: pb.Service, slot: Slot) -> pb.Task:
         """Returns a task as the allocator hands it to the scheduler, but without addresses."""
-        task = model_task(service, slot)
+        task = model_task(service, slot, self.view.networks.get)
         task.id = next(self._ids)
         # Old enough to claim at once: a trial does not wait for the nodes' next reports.
         task.created_at.FromDatetime(self._now - INVENTORY_DELAY)
-        for attachment in service.spec.task_template.networks:
-            if (network := self.view.networks.get(attachment.target)) is not None:
-                task.networks_attachments.add(network=network)
         return task
-
-
-def model_task(service: pb.Service, slot: Slot) -> pb.Task:
-    """Returns a pending task of the service, without an id."""
-    spec = service.spec
-    return pb.Task(
-        service_id=service.id,
-        service_name=spec.name,
-        service_labels=spec.labels,
-        slot=slot[0],
-        node_id=slot[1],
-        spec=spec.task_template,
-        spec_version=service.spec_version,
-        endpoint=pb.Endpoint(spec=spec.endpoint_spec, ports=spec.endpoint_spec.ports),
-        desired_state=pb.TASK_STATE_RUNNING,
-        status=pb.TaskStatus(state=pb.TASK_STATE_PENDING),
-    )
 
 
 class _PlacementTrial(Trial):

@@ -4,13 +4,16 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.volume_groups import plan_claims
-from tests.builders import a_node
+from swarmlet.stack.volume_nodes import VolumeNodes
+from tests.builders import a_node, a_service, a_task
 
 
-def a_spec(*volumes, constraints=(), replicas=1):
-    spec = pb.ServiceSpec()
+def a_spec(*volumes, constraints=(), replicas=1, gib=0):
+    spec = pb.ServiceSpec(name="-".join(volumes))
+    spec.task_template.resources.reservations.memory_bytes = gib << 30
     spec.mode.replicated.replicas = replicas
     spec.task_template.placement.MergeFrom(pb.Placement(pin_volumes=True, constraints=constraints))
     for name in volumes:
@@ -20,15 +23,18 @@ def a_spec(*volumes, constraints=(), replicas=1):
     return spec
 
 
-def claims(specs, *, is_claimed=True, deployed=(), **places):
-    nodes = [a_node(name, id=name) for name in ("one", "two")]
+def claims(specs, *, is_claimed=True, deployed=(), tasks=(), **places):
+    nodes = [a_node(name, id=name, memory=gib << 30) for name, gib in (("one", 4), ("two", 16))]
     for node in nodes:
         node.description.engine.runtime = "docker"
+        node.description.feature_level = FEATURE_LEVEL
+        node.description.volumes.keeps_folders = True
     volumes = [
         pb.Volume(name=name, node_id=at, hostname=at, exists=True, is_current=is_claimed)
         for name, at in places.items()
     ]
-    return {name: node.id for name, node in plan_claims(specs, volumes, nodes, deployed=deployed).items()}
+    planned = plan_claims(specs, volumes, VolumeNodes(nodes, lambda: tasks), deployed=deployed)
+    return {name: node.id for name, node in planned.items()}
 
 
 def test_volumes_that_a_third_service_mounts_go_to_a_node_that_suits_all():
@@ -48,6 +54,46 @@ def test_new_volume_follows_the_one_that_exists():
 
 def test_scheduler_chooses_if_all_services_share_one_volume():
     assert claims([a_spec("a"), a_spec("a", "b")]) == {}
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        [a_spec("a", gib=8), a_spec("b"), a_spec("a", "b")],
+        [a_spec("a", gib=8), a_spec("a", "b")],
+        [a_spec("a", gib=3), a_spec("a", "b", gib=3)],
+        [a_spec("a", "b", gib=3, replicas=2)],
+    ],
+    ids=["through a third", "shared with a small one", "only together", "replicas"],
+)
+def test_volumes_go_to_a_node_that_is_large_enough_for_their_services(specs):
+    assert claims(specs) == {"a": "two", "b": "two"}
+
+
+def test_volumes_avoid_a_node_whose_room_other_services_have():
+    other = a_service("other")
+    other.spec.task_template.resources.reservations.memory_bytes = 3 << 30
+    task = a_task(other, 1, pb.TASK_STATE_RUNNING)
+    task.node_id = "one"
+
+    assert claims([a_spec("a", gib=2), a_spec("a", "b")], tasks=[task]) == {"a": "two", "b": "two"}
+
+
+def test_a_group_counts_the_room_that_the_one_before_it_takes():
+    specs = [a_spec("a", gib=15), a_spec("a", "b"), a_spec("c", gib=2), a_spec("c", "d")]
+
+    assert claims(specs, x="one", y="one", z="one") == {"a": "two", "b": "two", "c": "one", "d": "one"}
+
+
+def test_a_new_volume_does_not_follow_another_to_a_node_that_is_too_small():
+    with pytest.raises(FailedPrecondition, match=r"cannot run on one .*8GiB of memory.*volume move"):
+        claims([a_spec("new", gib=8), a_spec("new", "old")], old="one")
+
+
+def test_a_volume_is_not_pinned_while_only_some_of_its_services_can_run():
+    with pytest.raises(FailedPrecondition, match="no node can run them all: service a cannot run on one"):
+        claims([a_spec("a", gib=32), a_spec("a", "b")])
+    assert claims([a_spec("a", gib=32)]) == {}
 
 
 def test_volumes_on_different_nodes_are_refused():
@@ -97,6 +143,6 @@ def test_a_service_is_refused_a_volume_on_another_node_than_its_anonymous_one():
     before.name = after.name = "web"
 
     with pytest.raises(FailedPrecondition, match="one on one, two on two"):
-        plan_claims([after], volumes, [], deployed=[before])
+        plan_claims([after], volumes, VolumeNodes([]), deployed=[before])
     after.task_template.container_spec.mounts[0].target = "/cache"
-    assert plan_claims([after], volumes, [], deployed=[before]) == {}
+    assert plan_claims([after], volumes, VolumeNodes([]), deployed=[before]) == {}

@@ -49,6 +49,7 @@ from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import ServiceChange, make_plan
 from swarmlet.stack.state import read_state
 from swarmlet.stack.volume_groups import plan_claims
+from swarmlet.stack.volume_nodes import VolumeNodes
 
 _NEED_FILES = ("build", "pull", "volume", "label", "cap_add", "cap_drop")
 """The flags that the deployed service cannot carry out."""
@@ -116,7 +117,7 @@ def _prepare(
     claims = plan_claims(
         stack.services.values(),
         swarm.volumes,
-        swarm.nodes,
+        VolumeNodes(swarm.nodes, lambda: client.find(pb.Task)),
         pins_paths=swarm.deployed.pins_paths,
         deployed=[each.spec for each in swarm.services],
     )

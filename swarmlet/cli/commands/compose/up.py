@@ -34,6 +34,7 @@ from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.volume_groups import plan_claims
+from swarmlet.stack.volume_nodes import VolumeNodes
 
 RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 """For each --pull, the value of --resolve-image."""
@@ -90,17 +91,19 @@ def deploy_project(
         "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
-    claims = plan_claims(
-        stack.services.values(),
-        volumes,
-        nodes,
-        pins_paths=deployed.pins_paths,
-        deployed=[each.spec for each in services],
-    )
     stack = replace(stack, is_project=True, commit=head_commit(origin.directory))
     if services and stack.commit:
         warn_if_behind(client, origin, asks=not given["dry_run"])
     plan, state = plan_stack(client, stack, {**given, **flags})
+    # The plan's specs have the platforms of their images.
+    networks = [*state.networks.values(), *(pb.Network(id=each.name, spec=each) for each in plan.networks)]
+    claims = plan_claims(
+        [change.spec for change in plan.services],
+        volumes,
+        VolumeNodes(nodes, lambda: client.find(pb.Task), networks),
+        pins_paths=deployed.pins_paths,
+        deployed=[each.spec for each in services],
+    )
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
     obstacle = deployed.obstacle or deployed.file_obstacle

@@ -225,6 +225,16 @@ def test_data_stays_on_an_old_server_that_is_a_node_unless_the_user_or_a_claim_s
     assert [(each.hostname, each.has_data) for each in follows] == [("c", False), ("c", True)]
 
 
+def test_data_leaves_an_old_server_that_is_too_small_for_its_service():
+    swarm, (item,) = a_swarm(old="b"), items("data")
+    item.specs[0].task_template.resources.reservations.memory_bytes = 64 << 30
+    swarm.nodes[2].description.resources.memory_bytes = 128 << 30
+
+    assert [each.hostname for each in swarm.place([item], None)] == ["c"]
+    with pytest.raises(CliError, match="insufficient resources"):
+        swarm.place([item], swarm.nodes[0])
+
+
 def test_a_node_that_the_services_cannot_follow_is_refused():
     swarm = a_swarm(claimed("data", "c", "shop_web"))
 

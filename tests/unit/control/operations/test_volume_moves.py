@@ -43,7 +43,7 @@ def in_use(service, state=pb.UPDATE_STATE_NONE, **fields):
         ((), Nodes(a="volume data is of driver rexray"), "node a: volume data is of driver rexray"),
         ((), Nodes(a=pb.VolumeFacts(exists=True, writers=["shell"])), "container shell writes"),
         (in_use(a_database(), pb.UPDATE_STATE_UPDATING), Nodes(), "db is being updated"),
-        (in_use(a_database(constraints=["node.hostname==a"])), Nodes(), "db has constraints"),
+        (in_use(a_database(constraints=["node.hostname==a"])), Nodes(), "db cannot run on b .*constraints"),
         (in_use(a_database(pin_volumes=False)), Nodes(), "db writes to it and would not move"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

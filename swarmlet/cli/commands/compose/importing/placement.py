@@ -13,7 +13,9 @@ from swarmlet.api.features import COMPOSE_IMPORT_LEVEL
 from swarmlet.cli.commands.compose.importing.discovery import Item
 from swarmlet.cli.errors import CliError
 from swarmlet.rules.volumes import SHARED, VolumeKey, is_moving, is_path, reported_folder
-from swarmlet.stack.volume_groups import is_eligible
+from swarmlet.stack.volume_nodes import VolumeNodes
+
+_REASONS_MAX = 3
 
 
 @dataclass(frozen=True)
@@ -39,18 +41,21 @@ class Swarm:
     volumes: Sequence[pb.Volume]
     old_node_id: str
     """Empty unless the old server is a node."""
+    tasks: Sequence[pb.Task] = ()
 
     def place(self, items: Sequence[Item], chosen: pb.Node | None) -> list[Placed]:
         """`chosen` is the user's node. Raises CliError."""
         for item in items:
             item.name = item.name or self._anonymous_name(item)
         placed = []
+        places = VolumeNodes(self.nodes, lambda: self.tasks)
         for group in _groups(items):
             homes = {item.name: self._home(item) for item in group}
-            default = next(filter(None, homes.values()), None) or chosen or self._best_node(group)
+            default = next(filter(None, homes.values()), None) or chosen or self._best_node(group, places)
+            places = places.with_group(default, _specs(group))
             for item in group:
                 node = homes[item.name] or default
-                _check_node(item, node, chosen)
+                _check_node(item, node, chosen, places)
                 placed.append(self._placed(item, node))
         return placed
 
@@ -83,13 +88,14 @@ class Swarm:
         gone = pb.Node(description=pb.NodeDescription(hostname=home.hostname))
         return next((node for node in self.nodes if node.id == home.node_id), gone)
 
-    def _best_node(self, group: Sequence[Item]) -> pb.Node:
+    def _best_node(self, group: Sequence[Item], places: VolumeNodes) -> pb.Node:
         """The old server comes first: its volumes need no copy, and it has the paths that services read."""
-        specs = [spec for item in group for spec in item.specs]
+        specs = _specs(group)
         claims = Counter(volume.node_id for volume in self.volumes if volume.HasField("claim"))
-        eligible = [node for node in self.nodes if is_eligible(node, specs)]
+        eligible = places.best(specs)
         if not eligible:
-            raise CliError(f"no active node with a Docker Engine can run the services of {group[0]}")
+            reasons = sorted(places.refusal(node, specs) for node in self.nodes)
+            raise CliError(f"no node can run the services of {group[0]}: {'; '.join(reasons[:_REASONS_MAX])}")
         return min(eligible, key=lambda n: (n.id != self.old_node_id, claims[n.id], n.description.hostname))
 
     def _placed(self, item: Item, node: pb.Node) -> Placed:
@@ -115,20 +121,23 @@ def _has_data(copy: pb.Volume, node: pb.Node) -> bool:
     return copy.name in inventory.names and copy.name not in inventory.empty and not is_imported
 
 
-def _check_node(item: Item, node: pb.Node, chosen: pb.Node | None) -> None:
+def _check_node(item: Item, node: pb.Node, chosen: pb.Node | None, places: VolumeNodes) -> None:
     hostname = node.description.hostname
     if chosen is not None and chosen.id != node.id:
         raise CliError(
             f'the services of {item} have their data on {hostname}: leave out --node. "swarmlet volume move" '
             "takes a volume to another node afterwards"
         )
-    if not is_eligible(node, item.specs):
-        raise CliError(
-            f"{item} belongs on {hostname}, which is down, takes no tasks, or does not meet the constraints "
-            "of its services"
-        )
+    if not node.id:
+        raise CliError(f"{item} belongs on {hostname}, which is not in the swarm")
+    if reason := places.refusal(node, item.specs):
+        raise CliError(f"{item} belongs on {hostname}, but {reason}")
     if node.description.feature_level < COMPOSE_IMPORT_LEVEL:
         raise CliError(f'node {hostname} needs this version of Swarmlet: run "swarmlet node upgrade"')
+
+
+def _specs(group: Sequence[Item]) -> list[pb.ServiceSpec]:
+    return list({spec.name: spec for item in group for spec in item.specs}.values())
 
 
 def _groups(items: Sequence[Item]) -> list[list[Item]]:

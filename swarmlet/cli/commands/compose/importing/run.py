@@ -51,7 +51,7 @@ def import_project(
         found.omissions += omissions
         nodes = client.find(pb.Node)
         old_node_id = transfer.find_old_node(client, server, nodes)
-        swarm = Swarm(nodes, client.find(pb.Volume), old_node_id)
+        swarm = Swarm(nodes, client.find(pb.Volume), old_node_id, client.find(pb.Task))
         plan = []
         for placed in swarm.place(found.items, chosen):
             if is_path(placed.key.name) and is_shared(placed.node, placed.key.name):

@@ -1,0 +1,98 @@
+"""The nodes on which a group of services can have its new volumes, as the scheduler's filters judge them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from copy import copy
+from functools import cache
+from typing import Self
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_occupying
+from swarmlet.placement.fit import ROOM_FILTERS, model_task, room_for, why_never_fit, why_unfit
+
+REPLICAS_TRIED_MAX = 100
+
+
+class VolumeNodes:
+    """A group is a sequence of specs whose tasks must all run on one node."""
+
+    def __init__(
+        self,
+        nodes: Collection[pb.Node],
+        list_tasks: Callable[[], Iterable[pb.Task]] = tuple,
+        networks: Iterable[pb.Network] = (),
+    ) -> None:
+        """`list_tasks` returns the swarm's tasks. It is called once, and only if a node has to be chosen."""
+        self.nodes = nodes
+        self._networks = {key: network for network in networks for key in (network.id, network.spec.name)}
+        self._present = cache(lambda: _by_node(list_tasks()))
+        self._planned: list[pb.Task] = []
+
+    def refusal(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> str:
+        """Says why the node could not run one of the services even if it had no tasks; else empty."""
+        if reason := why_never_fit(node, map(self._task, group)):
+            return reason
+        has_engine = node.description.engine.runtime == "docker"
+        return "" if has_engine else f"{node.description.hostname} has no Docker Engine"
+
+    def why_too_small(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> str:
+        """Like `refusal`, but only for what the services reserve."""
+        return why_never_fit(node, map(self._task, group), filters=ROOM_FILTERS)
+
+    def best(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Node]:
+        """Returns the nodes that can run the group, and have the most room for all its replicas."""
+        tasks = self._tasks(group)
+        able = [node for node in self.nodes if not self.refusal(node, group)]
+        rooms = [room_for(node, tasks, self._others(node, group)) for node in able]
+        most = max(rooms, default=None)
+        return [node for node, room in zip(able, rooms, strict=True) if room == most]
+
+    def open_to_first(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Node]:
+        """Returns the nodes on which the scheduler could start the group's first task, whichever that is."""
+        return [
+            node
+            for node in self.nodes
+            if any(
+                not self.refusal(node, [spec])
+                and not why_unfit(node, [self._task(spec)], beside=self._others(node, group))
+                for spec in group
+            )
+        ]
+
+    def with_group(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> Self:
+        """Returns the same nodes, as they are once the group runs on that one."""
+        tasks = self._tasks(group)
+        for task in tasks:
+            task.id = f"{task.service_name}.{task.slot}"
+            task.node_id = node.id
+            task.status.state = pb.TASK_STATE_ASSIGNED
+        changed = copy(self)
+        changed._planned = [*self._planned, *tasks]
+        return changed
+
+    def _others(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> list[pb.Task]:
+        """The tasks that the node has beside the group's own."""
+        own = {spec.name for spec in group}
+        replaced = own.union(task.service_name for task in self._planned)
+        present = [task for task in self._present()[node.id] if task.service_name not in replaced]
+        return present + [task for task in self._planned if task.node_id == node.id]
+
+    def _tasks(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Task]:
+        return [self._task(spec, slot) for spec in group for slot in range(1, _replicas(spec) + 1)]
+
+    def _task(self, spec: pb.ServiceSpec, slot: int = 1) -> pb.Task:
+        return model_task(pb.Service(id=spec.name, spec=spec), (slot, ""), self._networks.get)
+
+
+def _replicas(spec: pb.ServiceSpec) -> int:
+    """At least one: a service that is scaled to none is meant to run later."""
+    return min(max(spec.mode.replicated.replicas, 1), REPLICAS_TRIED_MAX)
+
+
+def _by_node(tasks: Iterable[pb.Task]) -> defaultdict[str, list[pb.Task]]:
+    found = defaultdict(list)
+    for task in filter(is_occupying, tasks):
+        found[task.node_id].append(task)
+    return found
