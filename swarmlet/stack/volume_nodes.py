@@ -23,8 +23,14 @@ class VolumeNodes:
         nodes: Collection[pb.Node],
         list_tasks: Callable[[], Iterable[pb.Task]] = tuple,
         networks: Iterable[pb.Network] = (),
+        *,
+        one_off: str = "",
     ) -> None:
-        """`list_tasks` returns the swarm's tasks. It is called once, and only if a node has to be chosen."""
+        """`list_tasks` returns the swarm's tasks. It is called once, and only if a node has to be chosen.
+
+        `one_off` is the name of a service that is about to get a one-off task.
+        """
+        self._one_off = one_off
         self.nodes = nodes
         self._networks = {key: network for network in networks for key in (network.id, network.spec.name)}
         self._present = cache(lambda: _by_node(list_tasks()))
@@ -34,8 +40,7 @@ class VolumeNodes:
         """Says why the node could not run one of the services even if it had no tasks; else empty."""
         if reason := why_never_fit(node, map(self._task, group)):
             return reason
-        has_engine = node.description.engine.runtime == "docker"
-        return "" if has_engine else f"{node.description.hostname} has no Docker Engine"
+        return "" if _has_engine(node) else f"{node.description.hostname} has no Docker Engine"
 
     def why_too_small(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> str:
         """Like `refusal`, but only for what the services reserve."""
@@ -51,14 +56,11 @@ class VolumeNodes:
 
     def open_to_first(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Node]:
         """Returns the nodes on which the scheduler could start the group's first task, whichever that is."""
+        firsts = [self._first_task(spec) for spec in group]
         return [
             node
-            for node in self.nodes
-            if any(
-                not self.refusal(node, [spec])
-                and not why_unfit(node, [self._task(spec)], beside=self._others(node, group))
-                for spec in group
-            )
+            for node in filter(_has_engine, self.nodes)
+            if not all(why_unfit(node, [task], beside=self._others(node, group)) for task in firsts)
         ]
 
     def with_group(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> Self:
@@ -82,8 +84,20 @@ class VolumeNodes:
     def _tasks(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Task]:
         return [self._task(spec, slot) for spec in group for slot in range(1, _replicas(spec) + 1)]
 
+    def _first_task(self, spec: pb.ServiceSpec) -> pb.Task:
+        task = self._task(spec)
+        if spec.pre_start.steps or spec.name == self._one_off:
+            # A one-off task claims the volumes too, but fits on a full node.
+            task.spec.resources.ClearField("reservations")
+            task.ClearField("endpoint")
+        return task
+
     def _task(self, spec: pb.ServiceSpec, slot: int = 1) -> pb.Task:
         return model_task(pb.Service(id=spec.name, spec=spec), (slot, ""), self._networks.get)
+
+
+def _has_engine(node: pb.Node) -> bool:
+    return node.description.engine.runtime == "docker"
 
 
 def _replicas(spec: pb.ServiceSpec) -> int:

@@ -70,6 +70,14 @@ def test_volumes_go_to_a_node_that_is_large_enough_for_their_services(specs):
     assert claims(specs) == {"a": "two", "b": "two"}
 
 
+def test_a_step_of_pre_start_does_not_choose_the_node_of_a_large_service():
+    spec = a_spec("a", gib=8)
+    assert claims([spec]) == {}
+
+    spec.pre_start.steps.add(args=["migrate"])
+    assert claims([spec]) == {"a": "two"}
+
+
 def test_volumes_avoid_a_node_whose_room_other_services_have():
     other = a_service("other")
     other.spec.task_template.resources.reservations.memory_bytes = 3 << 30

@@ -117,7 +117,7 @@ def _prepare(
     claims = plan_claims(
         stack.services.values(),
         swarm.volumes,
-        VolumeNodes(swarm.nodes, lambda: client.find(pb.Task)),
+        VolumeNodes(swarm.nodes, lambda: client.find(pb.Task), one_off=spec.name),
         pins_paths=swarm.deployed.pins_paths,
         deployed=[each.spec for each in swarm.services],
     )
