@@ -1,5 +1,6 @@
 """Errors for a lost quorum: which managers are missing, since when, and what to do.
 
+A manager that has only lost its link to the leader says that instead.
 Based on what this one manager sees. Used by `forwarding`; `grpc` marks these errors on the wire.
 """
 
@@ -47,19 +48,30 @@ class QuorumLost(Unavailable):
     """This manager cannot reach enough others to elect a leader; nothing was changed."""
 
 
+class CutOffFromLeader(QuorumLost):
+    """The others have a leader that this manager cannot reach. As with a lost quorum, retries do not help."""
+
+
 class QuorumLostMeanwhile(UnknownOutcome):
     """The majority was lost during a write, which may have been carried out."""
 
 
 def is_certainly_lost(consensus: Consensus) -> bool:
-    """Whether a majority has been unreachable for so long that waiting for it is pointless."""
+    """Whether a majority, or the leader of the others, has been unreachable for too long to wait for it."""
+    if is_cut_off(consensus):
+        return consensus.leaderless_seconds >= CERTAIN_SECONDS
     return lost_seconds(consensus) >= CERTAIN_SECONDS
 
 
+def is_cut_off(consensus: Consensus) -> bool:
+    """Whether other managers follow a leader that this one does not hear."""
+    return consensus.leader is None and bool(consensus.conditions().unreachable_leader_id)
+
+
 def lost_seconds(consensus: Consensus) -> float:
-    """Returns for how long a majority has been unreachable; 0 if it is not."""
-    if not consensus.members:
-        return 0.0  # A new manager that does not know the members yet.
+    """Returns for how long a majority has been unreachable; 0 if it is not, or has a leader all the same."""
+    if not consensus.members or is_cut_off(consensus):
+        return 0.0  # A new manager does not know the members yet.
     lost = sorted(consensus.unreachable().values(), reverse=True)
     enough = len(consensus.members) - _quorum(consensus.members) + 1
     return lost[enough - 1] if consensus.leader is None and len(lost) >= enough else 0.0
@@ -77,6 +89,9 @@ def no_leader(
     `is_uncertain`: a write may have been carried out; `is_told_elsewhere`: the user is on another node than
     this manager.
     """
+    if is_cut_off(consensus):
+        text = _broken_link(consensus, view)
+        return UnknownOutcome(f"{OUTCOME_UNKNOWN} {text}") if is_uncertain else CutOffFromLeader(text)
     members = consensus.members
     lost = consensus.unreachable()
     is_majority_lost = len(members) - len(lost) < _quorum(members)
@@ -95,6 +110,20 @@ def no_leader(
     if not is_majority_lost:
         return Unavailable(text)
     return QuorumLostMeanwhile(text) if is_uncertain else QuorumLost(text)
+
+
+def _broken_link(consensus: Consensus, view: Tables) -> str:
+    conditions = consensus.conditions()
+    leader_id = conditions.unreachable_leader_id
+    own, leader = view.hostname(consensus.node_id), view.hostname(leader_id)
+    address = "".join(f" at {each.address}" for each in consensus.members if each.node_id == leader_id)
+    followers = sorted(map(view.hostname, conditions.follower_ids))
+    return (
+        f"The link between manager {own} and the swarm's leader, {leader}{address}, has been broken for "
+        f"{span(consensus.leaderless_seconds)}. The leader is still followed by {', '.join(followers)}: run "
+        f"commands there, and check the network between {own} and {leader}. --stale shows the last state "
+        f"that {own} knows"
+    )
 
 
 def _quorum(members: Sequence[pb.RaftMember]) -> int:

@@ -84,7 +84,7 @@ class Consensus(Protocol):
         """How many committed entries this manager knows that it lacks. Elections wait for them."""
 
     def conditions(self) -> pb.RaftConditions:
-        """Slow disks, stalling links and elections, as this manager has seen them lately."""
+        """Slow disks, stalling or broken links and elections, as this manager has seen them lately."""
 
     async def propose(self, data: bytes) -> object:
         """Commits an entry and returns what the state machine's `apply` returned for it here.

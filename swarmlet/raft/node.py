@@ -215,6 +215,10 @@ class RaftNode:
         report = self.core.conditions.report(self.core.now())
         report.configured_timeout_seconds = self._settings.election_seconds_max
         report.timeout_seconds = self.core.election_seconds_max
+        self._contact.silence_seconds = 2 * self.core.election_seconds_max
+        leader, followers = self._contact.leader_of_others(self.core.now())
+        if leader != self.node_id:
+            report.unreachable_leader_id, report.follower_ids[:] = leader, followers
         return report
 
     @contextmanager
@@ -306,6 +310,10 @@ class RaftNode:
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
         self._contact.record_contact(peer, self.core.now())
+        if (reply := message.vote_reply).pre_vote:
+            self._contact.record_leader_of(
+                peer, "" if reply.granted else reply.leader.node_id, self.core.now()
+            )
         if message.HasField("sync"):
             self.core.conditions.record_sync(peer, message.sync.number, message.sync.seconds, self.core.now())
         elif self._is_syncing and self.core.is_reply_to_leader(message):

@@ -3,6 +3,7 @@
 `node` reports what comes in, and which connections come and go. A connection through a cut network lasts
 until the next keepalive fails, and followers send each other nothing while there is a leader. But without
 one, each manager keeps asking all others for their vote, and those that do not answer are out of reach.
+Those that do answer say whether they still have a leader.
 """
 
 from __future__ import annotations
@@ -21,9 +22,31 @@ class Reachability:
         self._disconnected_at: dict[str, float] = {}
         self._heard_at: dict[str, float] = {}
         self._leaderless_since: float | None = None
+        self._leaders: dict[str, tuple[str, float]] = {}
+        """By peer: the leader that it named last, and when."""
 
     def record_contact(self, peer: str, now: float) -> None:
         self._heard_at[peer] = now
+
+    def record_leader_of(self, peer: str, leader: str, now: float) -> None:
+        """Records which leader a peer follows; empty: none."""
+        self._leaders[peer] = leader, now
+
+    def leader_of_others(self, now: float) -> tuple[str, list[str]]:
+        """Returns the leader that others follow while this manager has none, and those managers.
+
+        Empty if there is none. What they said soon after the loss does not count: they may notice it later.
+        """
+        if self._leaderless_since is None:
+            return "", []
+        since = max(self._leaderless_since + self.silence_seconds / 2, now - self.silence_seconds)
+        named = {
+            peer: leader for peer, (leader, at) in self._leaders.items() if at > since and leader != peer
+        }
+        newest = max((peer for peer in named if named[peer]), key=lambda p: self._leaders[p][1], default=None)
+        if newest is None:
+            return "", []
+        return named[newest], sorted(peer for peer in named if named[peer] == named[newest])
 
     def connected(self, peer: str, now: float) -> None:
         self._connected.add(peer)

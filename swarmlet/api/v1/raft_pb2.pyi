@@ -498,17 +498,23 @@ class RaftConditions(_message.Message):
     STALL_SECONDS_FIELD_NUMBER: _builtins.int
     CONFIGURED_TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_LEADER_ID_FIELD_NUMBER: _builtins.int
+    FOLLOWER_IDS_FIELD_NUMBER: _builtins.int
     stall_seconds: _builtins.float
     """How long messages between managers were held up repeatedly in the last minute."""
     configured_timeout_seconds: _builtins.float
     """The longest election timeout, as the swarm's spec sets it and as it is at present."""
     timeout_seconds: _builtins.float
+    unreachable_leader_id: _builtins.str
+    """While this manager hears no leader, but others say that they do: that leader, and those managers."""
     @_builtins.property
     def slow_disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlowDisk]: ...
     @_builtins.property
     def silent_leader_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The leader before each election that its silence caused. Handovers and killed daemons do not count."""
 
+    @_builtins.property
+    def follower_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -517,10 +523,12 @@ class RaftConditions(_message.Message):
         stall_seconds: _builtins.float = ...,
         configured_timeout_seconds: _builtins.float = ...,
         timeout_seconds: _builtins.float = ...,
+        unreachable_leader_id: _builtins.str = ...,
+        follower_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_timeout_seconds", b"configured_timeout_seconds", "silent_leader_ids", b"silent_leader_ids", "slow_disks", b"slow_disks", "stall_seconds", b"stall_seconds", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_timeout_seconds", b"configured_timeout_seconds", "follower_ids", b"follower_ids", "silent_leader_ids", b"silent_leader_ids", "slow_disks", b"slow_disks", "stall_seconds", b"stall_seconds", "timeout_seconds", b"timeout_seconds", "unreachable_leader_id", b"unreachable_leader_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -116,7 +116,7 @@ function Standing() {
     lost > 0 &&
     all("node").size > 0 &&
     html`<div class="stale" role="alert"><${Mark} is="warn" /><p><strong>This is the last known state, of ${clock(lost)}</strong>, <${Ago} at=${lost} />:
-      the managers have no majority.${place.value.pathname !== "/" && html` <a href="/">What to do</a>`}</p></div>`
+      ${standing.value.unreachableLeader ? " this manager cannot reach the leader." : " the managers have no majority."}${place.value.pathname !== "/" && html` <a href="/">What to do</a>`}</p></div>`
   );
 }
 

@@ -27,6 +27,8 @@ def conditions_row(conditions: pb.RaftConditions) -> Row:
             if disk.slow_syncs >= SLOW_SYNCS_MIN or disk.longest_seconds >= HANG_SECONDS
         ],
         "silentLeaders": leaders if len(leaders) >= ELECTIONS_MIN else [],
+        "unreachableLeader": conditions.unreachable_leader_id,
+        "followers": list(conditions.follower_ids),
         "electionTimeout": conditions.configured_timeout_seconds,
     }
 

@@ -13,6 +13,9 @@ from swarmlet.monitoring.rows import Row
 def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Problem]:
     """Yields the problems of the group of managers. `names` has those of the swarm's nodes, by id."""
     managers = standing["managers"]
+    if not standing["leader"] and standing.get("unreachableLeader"):
+        yield _broken_link_problem(standing, names)
+        return
     if not standing["leader"]:
         yield Problem(
             CRITICAL,
@@ -47,3 +50,18 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
         title = f"Manager {names.get(node_id, node_id)} cannot be reached by the others"
         more = f"{spare} more can be lost before nothing can be changed."
         yield Problem(WARNING, "manager", node_id, title, more, advice=advice, follows={node_id: Fault.DOWN})
+
+
+def _broken_link_problem(standing: Row, names: Mapping[str, str]) -> Problem:
+    own, leader_id = standing["answers"], standing["unreachableLeader"]
+    leader = names.get(leader_id, leader_id)
+    followers = ", ".join(sorted(names.get(node_id, node_id) for node_id in standing["followers"]))
+    return Problem(
+        WARNING,
+        "manager",
+        "cut-off",
+        f"Manager {own} cannot reach the leader, {leader}",
+        f"The leader is still followed by {followers}. {own} shows an old state, and can change nothing.",
+        standing["lost"],
+        advice=f"Check the network between {own} and {leader}. Until then, use another manager.",
+    )

@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.quorum_errors import NO_LEADER, STALLED_SECONDS
+from swarmlet.control.quorum_errors import NO_LEADER, STALLED_SECONDS, is_cut_off
 from swarmlet.raft.consensus import Consensus
 
 REPEAT_SECONDS: Final = 60.0
@@ -26,5 +26,6 @@ async def log_leaderless(raft: Consensus, no_leader: Callable[[], SwarmletError]
         elif raft.leaderless_seconds < STALLED_SECONDS:
             await asyncio.sleep(1.0)
         else:
-            log.warning("the swarm has no leader", reason=no_leader().message.removeprefix(NO_LEADER).strip())
+            event = "this manager cannot reach the leader" if is_cut_off(raft) else "the swarm has no leader"
+            log.warning(event, reason=no_leader().message.removeprefix(NO_LEADER).strip())
             await asyncio.sleep(REPEAT_SECONDS)

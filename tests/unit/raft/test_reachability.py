@@ -83,3 +83,19 @@ async def test_every_manager_sees_who_is_gone_and_who_is_back(tmp_path: Path) ->
         await group.start(leader.name)
 
         await eventually(lambda: set(last.node.unreachable()) == {first.name})
+
+
+def test_a_leader_that_others_still_follow_is_named_until_they_lose_it() -> None:
+    contact = a_contact("c", "d")
+    contact.leader_is(None, 10.0)
+
+    contact.record_leader_of("c", "b", 10.2)
+    assert contact.leader_of_others(10.3) == ("", []), "it may only not have noticed the loss yet"
+
+    contact.record_leader_of("c", "b", 12.0)
+    contact.record_leader_of("d", "", 12.0)
+    assert contact.leader_of_others(12.5) == ("b", ["c"])
+    assert contact.leader_of_others(15.0) == ("", [])
+
+    contact.record_leader_of("c", "", 13.0)
+    assert contact.leader_of_others(13.0) == ("", [])
