@@ -3,6 +3,10 @@
 Knows all managers' addresses, asks a random one, follows its hint to the leader, and skips the one that
 failed last. A session is a gRPC stream (`grpc_session`), unless the managers of a large swarm ask for the
 lighter `stream_session`; all other calls use gRPC. The node makes the connections, with its certificate.
+
+An agent that cannot reach the leader says so to the other managers, and one of them relays its session and
+its calls. The leader's deadline leaves little time for that change. So as soon as an answer is late, the
+agent sends a heartbeat through the other managers. It returns to the leader once it can connect there.
 """
 
 from __future__ import annotations
@@ -10,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import grpc
@@ -21,14 +25,17 @@ import structlog
 from swarmlet.agent.grpc_session import GrpcSession, StreamRequired, translate
 from swarmlet.agent.link import LinkSession
 from swarmlet.agent.stream_session import StreamSession
+from swarmlet.agent.watched_session import Silence, WatchedSession
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
 from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.ca.root import MANAGER_NAME
+from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import CONNECT_SECONDS, has_negotiated
 from swarmlet.transport.grpc_streams import CallStatus, in_background, sending
-from swarmlet.util.task_set import TaskSet, cancel
+from swarmlet.transport.tls import connected
+from swarmlet.util.task_set import TaskSet
 
 _Connection = GrpcSession | StreamSession
 
@@ -48,8 +55,17 @@ had when the channel was made, which expires at some time."""
 STANDBY_SECONDS_MIN = 5.0
 STANDBY_SECONDS_MAX = 30.0
 """Until the next connection for a future session is made. It is random: all other nodes do the same."""
+RETURN_AGAIN_SECONDS = 60.0
+"""An agent that loses the leader again within this time after a return is in no hurry with the next one."""
+INDIRECT_HEARTBEAT_SECONDS = 2.0
+FIRST_PERIOD_SECONDS = 1.0
+"""The heartbeat period that is assumed before the first session."""
 
 log = structlog.get_logger(__name__)
+
+
+class _LeaderIsBack(NotLeader):
+    """Ends a relayed session, because the leader can be reached again."""
 
 
 class ManagerClient:
@@ -78,6 +94,16 @@ class ManagerClient:
         self._on_managers = on_managers
         self._leader_hint = ""
         self._failed_last = ""
+        self._tried: set[str] = set()
+        """The managers that were asked since the last session."""
+        self._unreachable: set[str] = set()
+        """The managers that have not answered since the last session with the leader itself."""
+        self._period_seconds = FIRST_PERIOD_SECONDS
+        self._is_small = asyncio.Event()
+        """Set while the swarm is known to be small. In a large one, relays are the rule."""
+        self._returned_at = float("-inf")
+        self._background = TaskSet()
+        """Short attempts that may outlast a session."""
         self._dial = dial
         self._known_otherwise = known_otherwise
         self._may_change = dial is not None and not prefers_stream
@@ -95,6 +121,8 @@ class ManagerClient:
         """The address of the session's manager."""
         self._leader = ""
         """The leader's address, for calls beside the session, if the session's manager only relays it."""
+        self._calls_address = ""
+        """Where these calls go then, once it is known whether the leader can be reached."""
         self._channels: dict[grpc.aio.Channel, int] = {}
         """For calls beside the session, with how many use each. New ones use the last, made at this time:"""
         self._channel_made_at = 0.0
@@ -113,25 +141,26 @@ class ManagerClient:
 
     async def close(self) -> None:
         """Closes the connections kept for future sessions. Call it after the last session."""
+        await self._background.cancel()
         self._standby.close()
         await asyncio.gather(*self._closing.tasks)
 
     async def publish_logs(self, batches: AsyncIterator[pb.LogBatch]) -> None:
-        with self._dispatcher() as dispatcher:
+        async with self._dispatcher() as dispatcher:
             call = dispatcher.PublishLogs(wait_for_ready=True)
             async with sending(call, batches):
                 await _until_ended(call)
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
         try:
-            with self._dispatcher() as dispatcher:
+            async with self._dispatcher() as dispatcher:
                 await dispatcher.ReportNetworks(report, timeout=REPORT_SECONDS, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             raise translate(error) from error
 
     async def call_hook(self, call: pb.HookCall) -> None:
         try:
-            with self._dispatcher() as dispatcher:
+            async with self._dispatcher() as dispatcher:
                 await dispatcher.CallHook(call, timeout=REPORT_SECONDS, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             raise translate(error) from error
@@ -143,26 +172,25 @@ class ManagerClient:
             async for message in call:
                 await take(message)
 
-        with self._dispatcher() as dispatcher:
+        async with self._dispatcher() as dispatcher:
             call = dispatcher.Answer(wait_for_ready=True)
             async with sending(call, responses), in_background(call, listen()):
                 await _until_ended(call)
 
-    @contextmanager
-    def _dispatcher(self) -> Iterator[Any]:
+    @asynccontextmanager
+    async def _dispatcher(self) -> AsyncGenerator[Any, None]:
         """Yields a dispatcher stub, whose calls can be awaited whatever its type says.
 
         Calls beside the session must wait for a connection: the manager that asked for them is not told of a
         failure, and thousands of nodes may be asked, and connect, at once.
         """
-        if not self._present:
-            raise Unavailable("no session with a manager")
+        address = await self._address_for_calls()
         now = asyncio.get_running_loop().time()
         if not self._channels or now - self._channel_made_at > CHANNEL_SECONDS_MAX:
             for unused in [each for each, calls in self._channels.items() if not calls]:
                 del self._channels[unused]
                 self._closing.begin(unused.close(None))
-            self._channels[self._channel(self._leader or self._present)] = 0
+            self._channels[self._channel(address)] = 0
             self._channel_made_at = now
         # The next session has other channels.
         channels, channel = self._channels, next(reversed(self._channels))
@@ -172,39 +200,127 @@ class ManagerClient:
         finally:
             channels[channel] -= 1
 
+    async def _address_for_calls(self) -> str:
+        """Returns the leader's address, or that of the relaying manager if the leader cannot be reached."""
+        if self._leader and not self._is_fallback and not self._calls_address:
+            leader, present = self._leader, self._present
+            address = leader if await self._accepts_connections(leader) else present
+            if (leader, present) == (self._leader, self._present):
+                self._calls_address = address
+        if not self._present:
+            raise Unavailable("no session with a manager")
+        return self._calls_address or self._present
+
+    async def _accepts_connections(self, address: str) -> bool:
+        """Whether the manager's kernel answers, which it also does while the manager is busy."""
+        try:
+            with await connected(*split_address(address), seconds_max=CONNECT_SECONDS):
+                return True
+        except OSError:
+            return False
+
     @asynccontextmanager
     async def session(self) -> AsyncGenerator[LinkSession, None]:
         """Opens a session with one manager; see `link.ManagerLink`."""
         address = self._choose()
-        self._present, self._leader = address, ""
+        self._present, self._leader, self._calls_address = address, "", ""
         is_refused = False
-        standing_by: asyncio.Task[None] | None = None
+        silence, beside = Silence(), TaskSet()
+        beside.begin(self._send_indirect_heartbeats(address, silence))
         try:
             self._session = await self._begin(address)
-            standing_by = asyncio.create_task(self._standby.run(self._managers_that_may_lead, address))
-            yield self._session
+            beside.begin(self._standby.run(self._managers_that_may_lead, address))
+            yield WatchedSession(self._session, silence, self._unreachable, self._return_to_leader)
         except StreamRequired:
             self._use_stream(True)
             self._leader_hint = address
             raise NotLeader(address) from None
         except NotLeader as error:
             self._leader_hint = error.leader_address
-            is_refused = True
+            is_refused = not isinstance(error, _LeaderIsBack)
             raise
         except SwarmletError:
             self._failed_last = address
             raise
         finally:
             session, self._session, self._present = self._session, None, ""
+            self._note_reachability(address, session, silence, is_refused=is_refused)
             if session is not None and is_refused and self._is_wanted(session):
                 self._standby.put(address, session)
             elif session is not None:
                 session.abort()
-            await cancel(standing_by)
+            await beside.cancel()
             # The next session gets a new one: an old channel may be in its own back-off.
             channels, self._channels = self._channels, {}
             for channel in channels:
                 await channel.close(None)
+
+    # ---- without a direct way to the leader
+
+    @property
+    def _is_fallback(self) -> bool:
+        """Whether the session is relayed only because the leader has not answered."""
+        return self._is_small.is_set() and self._leader in self._unreachable
+
+    def _note_reachability(
+        self, address: str, session: _Connection | None, silence: Silence, *, is_refused: bool
+    ) -> None:
+        """Records at the end of a session whether its manager was unreachable: late, or never connected."""
+        is_late = silence.seconds_left(self._period_seconds) < 0
+        was_connected = silence.has_heard or (session is not None and session.is_open)
+        if is_refused or (was_connected and not is_late):
+            self._unreachable.discard(address)
+        else:
+            self._unreachable.add(address)
+
+    async def _send_indirect_heartbeats(self, address: str, silence: Silence) -> None:
+        """Sends heartbeats through the other managers whenever the one at `address` is late."""
+        while True:
+            await self._is_small.wait()
+            period_seconds = self._period_seconds
+            seconds = silence.seconds_left(period_seconds)
+            if seconds <= 0:
+                unreachable = sorted({address, *self._unreachable})
+                heartbeat = pb.AgentMessage(
+                    indirect_heartbeat=pb.Heartbeat(), unreachable_managers=unreachable
+                )
+                for other in self._addresses:
+                    if other != address:
+                        self._background.begin(self._send_once(other, heartbeat))
+            await asyncio.sleep(seconds if seconds > 0 else period_seconds)
+
+    async def _send_once(self, address: str, message: pb.AgentMessage) -> None:
+        """Sends a message that begins no session. Keeps the connection: the next session may need it."""
+        with suppress(SwarmletError, TimeoutError), ExitStack() as unless_kept:
+            async with asyncio.timeout(INDIRECT_HEARTBEAT_SECONDS):
+                connection = await self._begin(address)
+                unless_kept.callback(connection.abort)
+                with suppress(SwarmletError):
+                    await connection.send(message)
+                    async for _ in connection:
+                        pass
+            if self._is_wanted(connection):
+                unless_kept.pop_all()
+                self._standby.put(address, connection)
+
+    def _begin_fallback(self) -> None:
+        log.warning(
+            "the leader has not answered; another manager relays this node's session",
+            leader=self._leader,
+            manager=self._present,
+        )
+        if asyncio.get_running_loop().time() - self._returned_at > RETURN_AGAIN_SECONDS:
+            # After a short gap the leader is there again. Later attempts are those of the standby.
+            self._background.begin(self._standby.add(self._leader))
+
+    def _return_to_leader(self) -> None:
+        """Ends a relayed session once the leader is connected, and no logs or commands would end with it."""
+        if self._is_fallback and self._standby.has(self._leader) and not any(self._channels.values()):
+            log.info("the leader answers again", leader=self._leader)
+            self._returned_at = asyncio.get_running_loop().time()
+            raise _LeaderIsBack(self._leader)
+
+    # ---- connections
 
     async def _begin(self, address: str) -> _Connection:
         """Begins a session, on a standby connection if there is one. Raises Unavailable."""
@@ -282,24 +398,32 @@ class ManagerClient:
     def _managers_that_may_lead(self) -> Sequence[str]:
         """Returns the managers to keep standby connections to.
 
-        Empty if managers relay sessions: a new leader then has few connections to accept.
+        Empty if managers relay all sessions: a new leader then has few connections to accept.
         """
+        if self._is_fallback:
+            return (self._leader,)
         return () if self._leader else self._addresses
 
     def _choose(self) -> str:
         hint, self._leader_hint = self._leader_hint, ""
         # Passed over once only: it may be the leader again.
         failed, self._failed_last = self._failed_last, ""
-        if hint and hint != failed:
-            return hint
+        address = hint if hint and hint != failed else self._choose_untried(failed)
+        self._tried.add(address)
+        return address
+
+    def _choose_untried(self, failed: str) -> str:
         # All managers that the last session named may have been replaced since.
         known = list(dict.fromkeys((*self._addresses, *self._known_otherwise())))
         if not known:
             raise Unavailable("no manager's address is known")
-        return self._rng.choice([address for address in known if address != failed] or known)
+        others = [address for address in known if address != failed] or known
+        if self._tried.issuperset(others):
+            self._tried.clear()
+        return self._rng.choice([address for address in others if address not in self._tried])
 
     def _learn(self, info: pb.SessionInfo) -> None:
-        self._leader = info.leader_address
+        self._learn_route(info)
         addresses = sorted(manager.address for manager in info.managers if manager.address)
         if addresses and addresses != sorted(self._addresses):
             self._addresses = addresses
@@ -311,6 +435,19 @@ class ManagerClient:
         # A leader of 0.1 expects the stream in a swarm of any size, and moves nobody to it.
         if not info.transport and self._session and self._session.transport == pb.SESSION_TRANSPORT_GRPC:
             raise StreamRequired("the leader expects sessions on the stream")
+
+    def _learn_route(self, info: pb.SessionInfo) -> None:
+        was_fallback = self._is_fallback
+        self._leader = info.leader_address
+        self._tried.clear()
+        self._unreachable &= {self._leader}
+        self._period_seconds = info.heartbeat_period_ns / 1e9
+        if info.transport == pb.SESSION_TRANSPORT_GRPC:
+            self._is_small.set()
+        else:
+            self._is_small.clear()
+        if self._is_fallback and not was_fallback:
+            self._begin_fallback()
 
 
 class _Standby:
@@ -335,9 +472,14 @@ class _Standby:
             return None
         return connection
 
+    def has(self, address: str) -> bool:
+        return address in self._connections and self._connections[address].is_open
+
     def put(self, address: str, connection: _Connection) -> None:
         """Keeps the connection if it is still open."""
-        if connection.is_open:
+        if connection.is_open and not self.has(address):
+            if (closed := self._connections.get(address)) is not None:
+                closed.abort()
             self._connections[address] = connection
         else:
             connection.abort()
@@ -352,9 +494,9 @@ class _Standby:
                     self._connections.pop(address).abort()
             missing = [address for address in desired if address not in self._connections]
             if missing:
-                await self._add(self._rng.choice(missing))
+                await self.add(self._rng.choice(missing))
 
-    async def _add(self, address: str) -> None:
+    async def add(self, address: str) -> None:
         try:
             connection = await self._connect(address)
         except SwarmletError:

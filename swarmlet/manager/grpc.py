@@ -1,9 +1,9 @@
-"""The gRPC service that agents call on the mutual-TLS port: a thin adapter without rules of its own."""
+"""The gRPC services for agents on the mutual-TLS port: thin adapters without rules of their own."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
@@ -17,9 +17,11 @@ from swarmlet.control.grpc import reporting_errors
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
+from swarmlet.manager.dispatcher.transports.relay import Relay
+from swarmlet.manager.forwarded_calls import CallsToLeader, forwarded_node
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.reports import ReportCollector
-from swarmlet.transport.authorization import peer_of
+from swarmlet.transport.authorization import Peer, peer_of
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -33,12 +35,15 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     leader_address: Callable[[], str]
     """Where the present leader serves this port, or empty."""
     call_hook: Callable[[bytes, bool], Awaitable[None]]
+    relay: Relay | None = None
+    to_leader: Callable[[str], CallsToLeader | None] = lambda _: None
+    """Returns what forwards the calls of a node; None unless another manager leads."""
 
     async def Session(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.AgentMessage], context: _Context
     ) -> AsyncIterator[pb.ManagerMessage]:
-        node_id = peer_of(context).node_id
-        session = hold_session(self.dispatcher, node_id, host_of(context.peer()), request_iterator)
+        node_id, host = peer_of(context).node_id, host_of(context.peer())
+        session = hold_session(self.dispatcher, node_id, host, request_iterator, self.relay)
         async with reporting_errors(context, self.leader_address), aclosing(session) as messages:
             async for message in messages:
                 yield message
@@ -46,29 +51,94 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     async def PublishLogs(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.LogBatch], context: _Context
     ) -> pb.LogPublished:
+        node_id = peer_of(context).node_id
         async with reporting_errors(context, self.leader_address):
-            await self.broker.publish(peer_of(context).node_id, request_iterator)
+            if leader := self.to_leader(node_id):
+                await leader.publish_logs(request_iterator)
+            else:
+                await self.broker.publish(node_id, request_iterator)
         return pb.LogPublished()
 
     async def ReportNetworks(  # noqa: N802
         self, request: pb.NetworkReport, context: _Context
     ) -> pb.NetworkReported:
+        node_id = peer_of(context).node_id
         async with reporting_errors(context, self.leader_address):
-            self.reports.take(peer_of(context).node_id, request)
+            if leader := self.to_leader(node_id):
+                await leader.report_networks(request)
+            else:
+                self.reports.take(node_id, request)
         return pb.NetworkReported()
 
     async def CallHook(self, request: pb.HookCall, context: _Context) -> pb.HookCalled:  # noqa: N802
         async with reporting_errors(context, self.leader_address):
-            await self.call_hook(request.digest, request.is_push)
+            if leader := self.to_leader(peer_of(context).node_id):
+                await leader.call_hook(request)
+            else:
+                await self.call_hook(request.digest, request.is_push)
         return pb.HookCalled()
 
     async def Answer(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.AgentAnswer], context: _Context
     ) -> AsyncIterator[pb.ExecInput]:
-        answering = self.calls.answer(peer_of(context).node_id, request_iterator)
+        node_id = peer_of(context).node_id
+        leader = self.to_leader(node_id)
+        answering = (
+            leader.answer(request_iterator) if leader else self.calls.answer(node_id, request_iterator)
+        )
         async with reporting_errors(context, self.leader_address), aclosing(answering) as inputs:
             async for message in inputs:
                 yield message
+
+
+@dataclass(eq=False)
+class ForwardedCallsService(dispatcher_pb2_grpc.ForwardedCallsServicer):
+    """The leader's side of `forwarded_calls`. It forwards nothing again."""
+
+    service: DispatcherService
+    renew: Callable[[Peer, bytes], Awaitable[pb.RenewCertificateResponse]]
+    is_removed: Callable[[Peer], bool]
+
+    async def PublishLogs(  # noqa: N802
+        self, request_iterator: AsyncIterator[pb.LogBatch], context: _Context
+    ) -> AsyncIterator[pb.LogPublished]:
+        async with self._node_of(context) as node:
+            await self.service.broker.publish(node.node_id, request_iterator)
+        yield pb.LogPublished()
+
+    async def ReportNetworks(  # noqa: N802
+        self, request: pb.NetworkReport, context: _Context
+    ) -> pb.NetworkReported:
+        async with self._node_of(context) as node:
+            self.service.reports.take(node.node_id, request)
+        return pb.NetworkReported()
+
+    async def CallHook(self, request: pb.HookCall, context: _Context) -> pb.HookCalled:  # noqa: N802
+        async with self._node_of(context):
+            await self.service.call_hook(request.digest, request.is_push)
+        return pb.HookCalled()
+
+    async def Answer(  # noqa: N802
+        self, request_iterator: AsyncIterator[pb.AgentAnswer], context: _Context
+    ) -> AsyncIterator[pb.ExecInput]:
+        async with (
+            self._node_of(context) as node,
+            aclosing(self.service.calls.answer(node.node_id, request_iterator)) as inputs,
+        ):
+            async for message in inputs:
+                yield message
+
+    async def Renew(  # noqa: N802
+        self, request: pb.RenewCertificateRequest, context: _Context
+    ) -> pb.RenewCertificateResponse:
+        async with self._node_of(context) as node:
+            return await self.renew(node, request.csr_pem)
+
+    @asynccontextmanager
+    async def _node_of(self, context: _Context) -> AsyncGenerator[Peer, None]:
+        """Yields the node whose call this is, and reports the block's errors."""
+        async with reporting_errors(context, self.service.leader_address):
+            yield forwarded_node(context, self.is_removed)
 
 
 def host_of(peer: str) -> str:

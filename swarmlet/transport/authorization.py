@@ -33,7 +33,9 @@ from swarmlet.ca.root import role_name, role_version_of
 
 log = structlog.get_logger(__name__)
 
-FOR_MANAGERS = frozenset({"/swarmlet.v1.RaftMembership", "/swarmlet.v1.Control"})
+FOR_MANAGERS = frozenset(
+    {"/swarmlet.v1.RaftMembership", "/swarmlet.v1.Control", "/swarmlet.v1.ForwardedCalls"}
+)
 """The services that only managers may call."""
 FOR_ALL_NODES = frozenset({"/swarmlet.v1.Dispatcher", "/swarmlet.v1.Certificates"})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Protocol
 
 from swarmlet.agent.manager_client import REPORT_SECONDS, ManagerClient
@@ -15,7 +16,7 @@ from swarmlet.control.interface import OPERATIONS, Handling
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.transport.grpc_streams import sending
-from tests.sim.network import Connection, Ended, Network, Stream, call, copied, open_stream
+from tests.sim.network import Connection, Ended, Network, Stream, call, copied, open_stream, wait_for_connect
 from tests.sim.processes import Process
 
 _OPERATIONS = {operation.rpc: operation for operation in OPERATIONS}
@@ -28,6 +29,8 @@ class Callee(Protocol):
     _calls: AgentRpc
     _reports: ReportCollector
 
+    def _calls_to_leader(self, node_id: str) -> Any: ...
+
 
 class Channel:
     """From a process to the managers. `manager_on` returns the one that runs on a host."""
@@ -36,6 +39,13 @@ class Channel:
         self._network = network
         self._process = process
         self._manager_on = manager_on
+
+    async def can_connect(self, address: str) -> bool:
+        try:
+            await wait_for_connect(self._network, self._process, address)
+        except Unavailable:
+            return False
+        return True
 
     async def unary(
         self, address: str, method: Callable[[Callee], Any], request: Any, timeout: float | None
@@ -129,23 +139,62 @@ class AgentLink(ManagerClient):
     async def report_networks(self, report: pb.NetworkReport) -> None:
         def method(manager: Callee) -> Any:
             async def take(report: pb.NetworkReport) -> None:
-                manager._reports.take(self._node_id, report)
+                if leader := manager._calls_to_leader(self._node_id):
+                    await leader.report_networks(report)
+                else:
+                    manager._reports.take(self._node_id, report)
 
             return take
 
-        await self._calls.unary(self._callee(), method, report, REPORT_SECONDS)
+        await self._calls.unary(await self._address_for_calls(), method, report, REPORT_SECONDS)
 
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
-        inputs = self._calls.stream(
-            self._callee(), lambda manager, answers: manager._calls.answer(self._node_id, answers)
-        )
-        async with sending(inputs, responses):
-            async for message in inputs:
-                await take(message)
+        def method(manager: Callee, answers: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+            if leader := manager._calls_to_leader(self._node_id):
+                return leader.answer(answers)
+            return manager._calls.answer(self._node_id, answers)
 
-    def _callee(self) -> str:
-        if not self._present:
-            raise Unavailable("no session with a manager")
-        return self._leader or self._present
+        inputs = self._calls.stream(await self._address_for_calls(), method)
+        # As the real calls do, it keeps the session where it is.
+        channels, key = self._channels, _NoChannel()
+        channels[key] = 1
+        try:
+            async with sending(inputs, responses):
+                async for message in inputs:
+                    await take(message)
+        finally:
+            channels[key] = 0
+
+    async def _accepts_connections(self, address: str) -> bool:
+        return await self._calls.can_connect(address)
+
+
+class _NoChannel:
+    async def close(self, _grace: object) -> None: ...
+
+
+class CallsToLeader:
+    """As `manager.forwarded_calls.CallsToLeader`."""
+
+    def __init__(self, channel: Channel, address: str, node_id: str) -> None:
+        self._channel = channel
+        self._address = address
+        self._node_id = node_id
+
+    async def report_networks(self, report: pb.NetworkReport) -> None:
+        async def take(manager: Callee, report: pb.NetworkReport) -> None:
+            manager._reports.take(self._node_id, report)
+
+        await self._channel.unary(
+            self._address, lambda manager: partial(take, manager), report, REPORT_SECONDS
+        )
+
+    async def answer(self, answers: AsyncIterator[pb.AgentAnswer]) -> AsyncGenerator[pb.ExecInput, None]:
+        inputs = self._channel.stream(
+            self._address, lambda manager, forwarded: manager._calls.answer(self._node_id, forwarded)
+        )
+        async with sending(inputs, answers):
+            async for message in inputs:
+                yield message

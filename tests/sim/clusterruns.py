@@ -220,6 +220,12 @@ def _cut_off(world: ClusterWorld, name: str, others: list[str], args: dict[str, 
     _later(world, args, world.reconnect, name, others)
 
 
+def _cut_from_leader(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
+    """The host goes on reaching all but the present leader, and `others`."""
+    if (leader := world.leader()) is not None:
+        _cut_off(world, name, [leader.address, *others], args)
+
+
 def _divide(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
     """`name` and `others` on one side, everybody else on the other."""
     half = [name, *others]
@@ -274,6 +280,7 @@ _FAULTS: dict[str, Callable[[ClusterWorld, str, list[str], dict[str, Any]], None
     "crash": _crash,
     "lose_power": _lose_power,
     "cut_off": _cut_off,
+    "cut_from_leader": _cut_from_leader,
     "divide": _divide,
     "cut_one_way": _cut_one_way,
     "break": _break,

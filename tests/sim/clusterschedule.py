@@ -39,6 +39,7 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
     drops = list(_dropped_vxlan(random.Random(f"paths {seed}"), names, seconds))
     world["probes_paths"] = bool(drops)
     steps += drops
+    steps += _cuts_from_leader(random.Random(f"links {seed}"), names, managers, seconds)
     for number in range(USERS):
         steps += _wishes(random.Random(f"wishes {number} {seed}"), names, number, seconds)
     steps = list(_with_gates(random.Random(f"gates {seed}"), steps, seconds))
@@ -174,6 +175,14 @@ def _dropped_vxlan(rng: random.Random, names: list[str], seconds: float) -> Iter
         name, *others = rng.sample(names, rng.choice([2, len(names)]))
         args = {"name": name, "others": others, "seconds": rng.choice([1.0, 5.0, 20.0])}
         yield Step(rng.uniform(0, seconds), "drop_vxlan", args)
+
+
+def _cuts_from_leader(rng: random.Random, names: list[str], managers: int, seconds: float) -> Iterator[Step]:
+    """In some runs, hosts reach only the followers for long, or only some of them."""
+    for _ in range(rng.choice([0, 0, 1, 3])):
+        at, others = rng.uniform(0, seconds), rng.sample(names[:managers], rng.choice([0, 0, 1]))
+        args = {"name": rng.choice(names), "others": others, "seconds": rng.uniform(0, seconds - at)}
+        yield Step(at, "cut_from_leader", args)
 
 
 def random_fault(rng: random.Random, names: list[str]) -> tuple[str, dict[str, Any]]:

@@ -53,6 +53,7 @@ class ClusterWorld:
         new_engine: Callable[..., Engine] = Engine,
         id_prefix: str = "",
         probes_paths: bool = False,
+        relay_nodes_min: int | None = None,
     ) -> None:
         """Elections begin after `election_seconds` of silence, and at most twice as many."""
         self.rng = random.Random(f"world {seed}")
@@ -72,8 +73,10 @@ class ClusterWorld:
         self.manager_names = [f"{id_prefix}m{i}" for i in range(managers)]
         self.hosts: dict[str, Host] = {}
         self.invariants = InvariantChecker(self.hosts, calm_since=lambda: self.calm_since)
-        # In half of all clusters, also those of few nodes.
-        self.relay_nodes_min = random.Random(f"relays {seed}").choice((0, LARGE_NODES_MIN))
+        if relay_nodes_min is None:
+            # In half of all clusters, also those of few nodes.
+            relay_nodes_min = random.Random(f"relays {seed}").choice((0, LARGE_NODES_MIN))
+        self.relay_nodes_min = relay_nodes_min
         self.is_formed = False
         self.is_peaceful = False
         self.calm_since = 0.0

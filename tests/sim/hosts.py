@@ -42,7 +42,7 @@ from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL, RELAY_PROTOCOL
 from tests.sim.authority import Authority
-from tests.sim.calls import AgentLink, Channel, ControlStub
+from tests.sim.calls import AgentLink, CallsToLeader, Channel, ControlStub
 from tests.sim.disks import Disk, DiskFiles
 from tests.sim.engine import Engine, RecordingProxy
 from tests.sim.leaderships import tell_of_leaderships
@@ -275,6 +275,10 @@ class SimManager(Manager):
     def _peer_links(self, name: str) -> RaftLinks | None:
         daemon = self._ground.hosts[name].daemon
         return None if daemon is None or daemon.manager is None else daemon.manager.links
+
+    def _calls_to_leader(self, node_id: str) -> Any:
+        address = self.raft.other_leader_address()
+        return CallsToLeader(_channel(self._ground, self._process), address, node_id) if address else None
 
     def _stub_of(self, leader: pb.RaftMember) -> Any:
         return ControlStub(_channel(self._ground, self._process), leader.address)

@@ -314,9 +314,11 @@ class AgentMessage(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
+    INDIRECT_HEARTBEAT_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_MANAGERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
-        """The first, exactly once, unless that is not_ready or copy."""
+        """The first, exactly once, unless that is not_ready, copy or indirect_heartbeat."""
 
     @_builtins.property
     def heartbeat(self) -> Global___Heartbeat: ...
@@ -334,6 +336,18 @@ class AgentMessage(_message.Message):
     def copy(self) -> Global___NotReady:
         """Instead of a hello, from a server that knows that it is a copy of the node's. It is refused."""
 
+    @_builtins.property
+    def indirect_heartbeat(self) -> Global___Heartbeat:
+        """Instead of a hello, to another manager than that of the node's session, whose answer is late.
+        The stream ends when the leader has counted it as a heartbeat.
+        """
+
+    @_builtins.property
+    def unreachable_managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With the first message: the addresses of managers that have not answered this agent.
+        If the leader's is one of them, a follower relays the session, also in a small swarm.
+        """
+
     def __init__(
         self,
         *,
@@ -345,12 +359,14 @@ class AgentMessage(_message.Message):
         usage: Global___UsageReport | None = ...,
         not_ready: Global___NotReady | None = ...,
         copy: Global___NotReady | None = ...,
+        indirect_heartbeat: Global___Heartbeat | None = ...,
+        unreachable_managers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "unreachable_managers", b"unreachable_managers", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy", "indirect_heartbeat"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from swarmlet.api.v1 import ca_pb2 as swarmlet_dot_api_dot_v1_dot_ca__pb2
 from swarmlet.api.v1 import dispatcher_pb2 as swarmlet_dot_api_dot_v1_dot_dispatcher__pb2
 from swarmlet.api.v1 import operations_pb2 as swarmlet_dot_api_dot_v1_dot_operations__pb2
 
@@ -29,7 +30,7 @@ if _version_not_supported:
 class DispatcherStub:
     """Any node with a certificate of the cluster. A manager that does not lead ends
     Session with FAILED_PRECONDITION and the leader's address in the
-    "swarmlet-leader" trailer.
+    "swarmlet-leader" trailer, unless the agent cannot reach the leader. It forwards the other calls.
 
     Agents hold their session on a TLS connection of its own, to the port where nodes join, if the manager
     agrees to "swarmlet-agent/1" in the handshake (ALPN): the messages of Session, each behind its length
@@ -73,7 +74,7 @@ class DispatcherStub:
 class DispatcherServicer:
     """Any node with a certificate of the cluster. A manager that does not lead ends
     Session with FAILED_PRECONDITION and the leader's address in the
-    "swarmlet-leader" trailer.
+    "swarmlet-leader" trailer, unless the agent cannot reach the leader. It forwards the other calls.
 
     Agents hold their session on a TLS connection of its own, to the port where nodes join, if the manager
     agrees to "swarmlet-agent/1" in the handshake (ALPN): the messages of Session, each behind its length
@@ -152,7 +153,7 @@ def add_DispatcherServicer_to_server(servicer, server):
 class Dispatcher:
     """Any node with a certificate of the cluster. A manager that does not lead ends
     Session with FAILED_PRECONDITION and the leader's address in the
-    "swarmlet-leader" trailer.
+    "swarmlet-leader" trailer, unless the agent cannot reach the leader. It forwards the other calls.
 
     Agents hold their session on a TLS connection of its own, to the port where nodes join, if the manager
     agrees to "swarmlet-agent/1" in the handshake (ALPN): the messages of Session, each behind its length
@@ -285,6 +286,257 @@ class Dispatcher:
             '/swarmlet.v1.Dispatcher/CallHook',
             swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class ForwardedCallsStub:
+    """Managers only. A follower passes on what a node has called there, in Dispatcher or Certificates, and names that
+    node in the "swarmlet-node" metadata.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.PublishLogs = channel.stream_stream(
+                '/swarmlet.v1.ForwardedCalls/PublishLogs',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.LogBatch.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.LogPublished.FromString,
+                _registered_method=True)
+        self.ReportNetworks = channel.unary_unary(
+                '/swarmlet.v1.ForwardedCalls/ReportNetworks',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.NetworkReport.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.NetworkReported.FromString,
+                _registered_method=True)
+        self.Answer = channel.stream_stream(
+                '/swarmlet.v1.ForwardedCalls/Answer',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.AgentAnswer.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecInput.FromString,
+                _registered_method=True)
+        self.CallHook = channel.unary_unary(
+                '/swarmlet.v1.ForwardedCalls/CallHook',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.FromString,
+                _registered_method=True)
+        self.Renew = channel.unary_unary(
+                '/swarmlet.v1.ForwardedCalls/Renew',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateResponse.FromString,
+                _registered_method=True)
+
+
+class ForwardedCallsServicer:
+    """Managers only. A follower passes on what a node has called there, in Dispatcher or Certificates, and names that
+    node in the "swarmlet-node" metadata.
+    """
+
+    def PublishLogs(self, request_iterator, context):
+        """The response is a stream, because those end when their caller is demoted.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportNetworks(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Answer(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CallHook(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Renew(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_ForwardedCallsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'PublishLogs': grpc.stream_stream_rpc_method_handler(
+                    servicer.PublishLogs,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.LogBatch.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.LogPublished.SerializeToString,
+            ),
+            'ReportNetworks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportNetworks,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.NetworkReport.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.NetworkReported.SerializeToString,
+            ),
+            'Answer': grpc.stream_stream_rpc_method_handler(
+                    servicer.Answer,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.AgentAnswer.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecInput.SerializeToString,
+            ),
+            'CallHook': grpc.unary_unary_rpc_method_handler(
+                    servicer.CallHook,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.SerializeToString,
+            ),
+            'Renew': grpc.unary_unary_rpc_method_handler(
+                    servicer.Renew,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'swarmlet.v1.ForwardedCalls', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('swarmlet.v1.ForwardedCalls', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class ForwardedCalls:
+    """Managers only. A follower passes on what a node has called there, in Dispatcher or Certificates, and names that
+    node in the "swarmlet-node" metadata.
+    """
+
+    @staticmethod
+    def PublishLogs(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmlet.v1.ForwardedCalls/PublishLogs',
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.LogBatch.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.LogPublished.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportNetworks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.ForwardedCalls/ReportNetworks',
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.NetworkReport.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.NetworkReported.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Answer(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmlet.v1.ForwardedCalls/Answer',
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.AgentAnswer.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecInput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CallHook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.ForwardedCalls/CallHook',
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCall.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_dispatcher__pb2.HookCalled.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Renew(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.ForwardedCalls/Renew',
+            swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateResponse.FromString,
             options,
             channel_credentials,
             insecure,

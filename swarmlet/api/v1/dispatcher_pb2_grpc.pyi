@@ -7,6 +7,7 @@ agent, to the leader; everything that must be in order is on it.
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from swarmlet.api.v1 import ca_pb2 as _ca_pb2
 from swarmlet.api.v1 import dispatcher_pb2 as _dispatcher_pb2
 from swarmlet.api.v1 import operations_pb2 as _operations_pb2
 import abc as _abc_1
@@ -32,7 +33,7 @@ GRPC_VERSION: str
 class DispatcherStub:
     """Any node with a certificate of the cluster. A manager that does not lead ends
     Session with FAILED_PRECONDITION and the leader's address in the
-    "swarmlet-leader" trailer.
+    "swarmlet-leader" trailer, unless the agent cannot reach the leader. It forwards the other calls.
 
     Agents hold their session on a TLS connection of its own, to the port where nodes join, if the manager
     agrees to "swarmlet-agent/1" in the handshake (ALPN): the messages of Session, each behind its length
@@ -56,7 +57,7 @@ class DispatcherStub:
 class DispatcherAsyncStub(DispatcherStub):
     """Any node with a certificate of the cluster. A manager that does not lead ends
     Session with FAILED_PRECONDITION and the leader's address in the
-    "swarmlet-leader" trailer.
+    "swarmlet-leader" trailer, unless the agent cannot reach the leader. It forwards the other calls.
 
     Agents hold their session on a TLS connection of its own, to the port where nodes join, if the manager
     agrees to "swarmlet-agent/1" in the handshake (ALPN): the messages of Session, each behind its length
@@ -76,7 +77,7 @@ class DispatcherAsyncStub(DispatcherStub):
 class DispatcherServicer(metaclass=_abc_1.ABCMeta):
     """Any node with a certificate of the cluster. A manager that does not lead ends
     Session with FAILED_PRECONDITION and the leader's address in the
-    "swarmlet-leader" trailer.
+    "swarmlet-leader" trailer, unless the agent cannot reach the leader. It forwards the other calls.
 
     Agents hold their session on a TLS connection of its own, to the port where nodes join, if the manager
     agrees to "swarmlet-agent/1" in the handshake (ALPN): the messages of Session, each behind its length
@@ -122,3 +123,76 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         """Passes on a call of a service's hook that has come through the node's router."""
 
 def add_DispatcherServicer_to_server(servicer: DispatcherServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class ForwardedCallsStub:
+    """Managers only. A follower passes on what a node has called there, in Dispatcher or Certificates, and names that
+    node in the "swarmlet-node" metadata.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ForwardedCallsAsyncStub: ...
+    PublishLogs: _grpc.StreamStreamMultiCallable[_dispatcher_pb2.LogBatch, _dispatcher_pb2.LogPublished]
+    """The response is a stream, because those end when their caller is demoted."""
+    ReportNetworks: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NetworkReport, _dispatcher_pb2.NetworkReported]
+    Answer: _grpc.StreamStreamMultiCallable[_operations_pb2.AgentAnswer, _operations_pb2.ExecInput]
+    CallHook: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HookCall, _dispatcher_pb2.HookCalled]
+    Renew: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.RenewCertificateResponse]
+
+@_typing.type_check_only
+class ForwardedCallsAsyncStub(ForwardedCallsStub):
+    """Managers only. A follower passes on what a node has called there, in Dispatcher or Certificates, and names that
+    node in the "swarmlet-node" metadata.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    PublishLogs: _aio.StreamStreamMultiCallable[_dispatcher_pb2.LogBatch, _dispatcher_pb2.LogPublished]  # type: ignore[assignment]
+    """The response is a stream, because those end when their caller is demoted."""
+    ReportNetworks: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NetworkReport, _dispatcher_pb2.NetworkReported]  # type: ignore[assignment]
+    Answer: _aio.StreamStreamMultiCallable[_operations_pb2.AgentAnswer, _operations_pb2.ExecInput]  # type: ignore[assignment]
+    CallHook: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HookCall, _dispatcher_pb2.HookCalled]  # type: ignore[assignment]
+    Renew: _aio.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.RenewCertificateResponse]  # type: ignore[assignment]
+
+class ForwardedCallsServicer(metaclass=_abc_1.ABCMeta):
+    """Managers only. A follower passes on what a node has called there, in Dispatcher or Certificates, and names that
+    node in the "swarmlet-node" metadata.
+    """
+
+    @_abc_1.abstractmethod
+    def PublishLogs(
+        self,
+        request_iterator: _MaybeAsyncIterator[_dispatcher_pb2.LogBatch],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.LogPublished], _abc.AsyncIterator[_dispatcher_pb2.LogPublished]]:
+        """The response is a stream, because those end when their caller is demoted."""
+
+    @_abc_1.abstractmethod
+    def ReportNetworks(
+        self,
+        request: _dispatcher_pb2.NetworkReport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.NetworkReported, _abc.Awaitable[_dispatcher_pb2.NetworkReported]]: ...
+
+    @_abc_1.abstractmethod
+    def Answer(
+        self,
+        request_iterator: _MaybeAsyncIterator[_operations_pb2.AgentAnswer],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecInput], _abc.AsyncIterator[_operations_pb2.ExecInput]]: ...
+
+    @_abc_1.abstractmethod
+    def CallHook(
+        self,
+        request: _dispatcher_pb2.HookCall,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.HookCalled, _abc.Awaitable[_dispatcher_pb2.HookCalled]]: ...
+
+    @_abc_1.abstractmethod
+    def Renew(
+        self,
+        request: _ca_pb2.RenewCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.RenewCertificateResponse, _abc.Awaitable[_ca_pb2.RenewCertificateResponse]]: ...
+
+def add_ForwardedCallsServicer_to_server(servicer: ForwardedCallsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -419,14 +419,17 @@ class Dispatcher:
         """Begins one agent's session, which the caller closes.
 
         `peer_address` is the agent's host as this manager sees it, `first` the agent's first message. If that
-        says that the node is not ready, stores this and returns None. Raises NotLeader, NotFound for a node
-        that is not part of this swarm, InvalidArgument for any other first message than a hello, Unavailable
-        when the node could not be stored, and what `Copies.admit` raises.
+        says that the node is not ready, or is an indirect heartbeat, records this and returns None. Raises
+        NotLeader, NotFound for a node that is not part of this swarm, InvalidArgument for any other first
+        message than a hello, Unavailable when the node could not be stored, and what `Copies.admit` raises.
         """
         if not self._leads.is_set():
             raise NotLeader
         if first.WhichOneof("message") not in validation.FIRST_MESSAGES:
             raise InvalidArgument("a session begins with a hello message")
+        if first.HasField("indirect_heartbeat"):
+            self._liveness.extend(node_id)
+            return None
         caller = caller_of(first, peer_address)
         validation.check_hello(pb.Hello(address=caller.addr, boot_id=caller.boot_id))
         validation.check_description(first.hello.description)
@@ -508,7 +511,7 @@ class Dispatcher:
             case "description":
                 validation.check_description(message.description)
                 self._descriptions.take(session, message.description)
-            case "hello" | "not_ready" | "copy":
+            case "hello" | "not_ready" | "copy" | "indirect_heartbeat":
                 raise InvalidArgument("a session has one hello message, at its beginning")
             case None:
                 # The agent has a newer version, and must not lose its session for that.

@@ -122,6 +122,11 @@ class Liveness:
         if not is_watched:
             self._wake.set()
 
+    def extend(self, node_id: str) -> None:
+        """Records a sign of life that came outside a session. A node that is DOWN stays so."""
+        if node_id in self._deadlines:
+            self.record_heartbeat(node_id, self._period_seconds())
+
     @contextmanager
     def answering(self, node_id: str) -> Iterator[None]:
         """Suspends the node's deadline during the block, in which it waits for this manager's answer."""
@@ -132,8 +137,7 @@ class Liveness:
             self._answering[node_id] -= 1
             if not self._answering[node_id]:
                 del self._answering[node_id]
-                if node_id in self._deadlines:
-                    self.record_heartbeat(node_id, self._period_seconds())
+                self.extend(node_id)
 
     def removed(self, node_id: str) -> None:
         """Forgets a node that was removed from the cluster, or is DOWN."""
@@ -219,8 +223,7 @@ class Liveness:
 
     async def _expire(self, at: float) -> None:
         for node_id in self._answering:
-            if node_id in self._deadlines:
-                self.record_heartbeat(node_id, self._period_seconds())
+            self.extend(node_id)
         late = [node_id for node_id, deadline in self._deadlines.items() if deadline <= at]
         if any(node_id not in self._excused for node_id in late):
             self._excuse_if_most_are_silent(at)

@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.store.tables import Table
 
-FIRST_MESSAGES = ("hello", "not_ready", "copy")
+FIRST_MESSAGES = ("hello", "not_ready", "copy", "indirect_heartbeat")
 ADDRESS_LENGTH_MAX = 256
 DESCRIPTION_BYTES_MAX = 512 << 10
 RESOURCE_MAX = 1 << 60

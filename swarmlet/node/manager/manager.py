@@ -50,7 +50,8 @@ from swarmlet.manager.dispatcher.transport_switch import migrate_sessions
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
-from swarmlet.manager.grpc import DispatcherService
+from swarmlet.manager.forwarded_calls import CallsToLeader
+from swarmlet.manager.grpc import DispatcherService, ForwardedCallsService
 from swarmlet.manager.image_follower import CheckTag, ImageFollower
 from swarmlet.manager.image_replicator import ImageReplicator
 from swarmlet.manager.logbroker import LogBroker
@@ -269,19 +270,24 @@ class Manager:
             ),
             server,
         )
-        dispatcher_pb2_grpc.add_DispatcherServicer_to_server(
-            DispatcherService(
-                self.dispatcher,
-                self._broker,
-                self._reports,
-                self._calls,
-                leader_address=self.raft.other_leader_address,
-                call_hook=partial(call_as_hook, self._control_for),
-            ),
-            server,
+        for_agents = DispatcherService(
+            self.dispatcher,
+            self._broker,
+            self._reports,
+            self._calls,
+            leader_address=self.raft.other_leader_address,
+            call_hook=partial(call_as_hook, self._control_for),
+            relay=self._relay,
+            to_leader=self._calls_to_leader,
+        )
+        dispatcher_pb2_grpc.add_DispatcherServicer_to_server(for_agents, server)
+        dispatcher_pb2_grpc.add_ForwardedCallsServicer_to_server(
+            ForwardedCallsService(for_agents, self._certificates.renew, self._peer_roles.is_removed), server
         )
         add_control_to_server(self._control_for, server, self._author_of)
-        ca_pb2_grpc.add_CertificatesServicer_to_server(_CertificatesServicer(self._certificates), server)
+        ca_pb2_grpc.add_CertificatesServicer_to_server(
+            _CertificatesServicer(self._certificates, self._calls_to_leader), server
+        )
         try:
             server.add_secure_port(join_address(host, port), server_credentials(self._identity))
             await server.start()
@@ -393,6 +399,12 @@ class Manager:
     def _leader_control(self, leader: pb.RaftMember) -> control_pb2_grpc.ControlAsyncStub:
         return control_pb2_grpc.ControlStub(self._leader_channel(leader))
 
+    def _calls_to_leader(self, node_id: str) -> CallsToLeader | None:
+        leader = self.raft.leader
+        if leader is None or leader.node_id == self.raft.node_id:
+            return None
+        return CallsToLeader(self._leader_channel(leader), node_id)
+
     async def issue(self, request: pb.IssueCertificateRequest, peer_ip: str) -> pb.IssueCertificateResponse:
         """Issues a certificate to a joining node; forwards the request if another manager leads."""
         seen = 0
@@ -427,6 +439,9 @@ class Manager:
     # ---- leading
 
     def _movable_sessions(self) -> dict[str, Sequence[Session]]:
+        if not self._relay.is_large and self.dispatcher.transport == pb.SESSION_TRANSPORT_GRPC:
+            # What is relayed in a small swarm has no other way to the leader.
+            return {}
         members = self.raft.core.members
         relayed = {members.get(i, ""): sessions for i, sessions in self._relayed.sessions.items()}
         return {**relayed, "": self._agents.sessions}
@@ -497,8 +512,11 @@ def _manager_rights(node: pb.Node) -> tuple[object, ...]:
 
 
 class _CertificatesServicer(ca_pb2_grpc.CertificatesServicer):
-    def __init__(self, authority: CertificateAuthority) -> None:
+    def __init__(
+        self, authority: CertificateAuthority, to_leader: Callable[[str], CallsToLeader | None]
+    ) -> None:
         self._authority = authority
+        self._to_leader = to_leader
 
     async def Issue(  # noqa: N802 - the service's name
         self, request: pb.IssueCertificateRequest, context: grpc.aio.ServicerContext[Any, Any]
@@ -510,4 +528,7 @@ class _CertificatesServicer(ca_pb2_grpc.CertificatesServicer):
         self, request: pb.RenewCertificateRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> pb.RenewCertificateResponse:
         async with reporting_errors(context):
-            return await self._authority.renew(peer_of(context), request.csr_pem)
+            node = peer_of(context)
+            if leader := self._to_leader(node.node_id):
+                return await leader.renew(request)
+            return await self._authority.renew(node, request.csr_pem)

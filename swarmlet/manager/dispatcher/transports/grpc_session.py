@@ -10,6 +10,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
+from swarmlet.manager.dispatcher.transports.relay import Relay, RelayedSession
 from swarmlet.util.task_set import cancel
 
 HELLO_SECONDS = 5.0
@@ -18,11 +19,16 @@ log = structlog.get_logger(__name__)
 
 
 async def hold_session(
-    dispatcher: Dispatcher, node_id: str, peer_address: str, incoming: AsyncIterator[pb.AgentMessage]
+    dispatcher: Dispatcher,
+    node_id: str,
+    peer_address: str,
+    incoming: AsyncIterator[pb.AgentMessage],
+    relay: Relay | None = None,
 ) -> AsyncGenerator[pb.ManagerMessage, None]:
     """Serves one agent's stream until the agent leaves, the node has a newer session, or leadership ends.
 
-    Parameters and errors are those of `Dispatcher.open`.
+    Parameters and errors are those of `Dispatcher.open`. With `relay`, a follower serves an agent that cannot
+    reach the leader.
     """
     # Also before a refusal: if the agent's write fails, gRPC reports that instead of where the leader is.
     try:
@@ -38,10 +44,11 @@ async def hold_session(
         # The agent then waits longer for the answer. Older agents may not expect this.
         yield pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck())
     mailbox = _Mailbox()
-    session = await dispatcher.open(node_id, peer_address, first, mailbox)
+    open_session = dispatcher.open if relay is None else relay.open_as_fallback
+    session = await open_session(node_id, peer_address, first, mailbox)
     if session is None:
         return
-    reading = asyncio.create_task(_read(dispatcher, session, incoming))
+    reading = asyncio.create_task(_read(dispatcher, node_id, session, incoming))
     try:
         while (message := await mailbox.get()) is not None and not session.closed.is_set():
             yield pb.ManagerMessage.FromString(message)
@@ -53,15 +60,23 @@ async def hold_session(
         await cancel(reading)
 
 
-async def _read(dispatcher: Dispatcher, session: Session, incoming: AsyncIterator[pb.AgentMessage]) -> None:
+async def _read(
+    dispatcher: Dispatcher,
+    node_id: str,
+    session: Session | RelayedSession,
+    incoming: AsyncIterator[pb.AgentMessage],
+) -> None:
     try:
         async for message in incoming:
-            dispatcher.receive(session, message)
+            if isinstance(session, RelayedSession):
+                session.receive(message.SerializeToString())
+            else:
+                dispatcher.receive(session, message)
             if session.closed.is_set():
                 return
     except Exception as error:
         # Transports raise different errors for a broken stream.
-        log.info("session failed", node=session.node_id, error=repr(error))
+        log.info("session failed", node=node_id, error=repr(error))
     finally:
         session.close()
 

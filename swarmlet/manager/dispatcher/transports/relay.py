@@ -2,16 +2,17 @@
 
 The leader alone decides what agents are told, see `transports.relay_server`. Relaying spares it the
 connections: a message for a thousand agents, and their answers, cross the link in a few pieces, and
-heartbeats are answered here.
+heartbeats are answered here. A small swarm relays only for agents that cannot reach the leader.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -55,6 +56,8 @@ LOST_AT_A_TIME = 50
 HEARTBEAT = pb.AgentMessage(heartbeat=pb.Heartbeat()).SerializeToString()
 _APPLIED_TAG = pb.AgentMessage(applied=pb.AssignmentsApplied()).SerializeToString()[:1]
 
+_Connect = Callable[[], Coroutine[Any, Any, "_Link | None"]]
+
 log = structlog.get_logger(__name__)
 
 
@@ -78,25 +81,50 @@ class Relay:
         self._linking: asyncio.Task[_Link | None] | None = None
 
     @property
+    def is_large(self) -> bool:
+        """Whether the swarm is large enough to relay for all agents."""
+        return len(self.dispatcher.store.view.nodes) >= self._nodes_min
+
+    @property
     def is_wanted(self) -> bool:
         """Whether to relay: in a large swarm, or with a link, because the leader then sends agents here."""
         has_link = self._link is not None and self._link.is_open
-        return has_link or len(self.dispatcher.store.view.nodes) >= self._nodes_min
+        return has_link or self.is_large
 
     async def open(
         self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | RelayedSession | None:
         """Begins a session with the leader, which may be this manager; waits up to 2 s for one to be elected.
 
-        In a small swarm it must be this one. Parameters, errors and None are those of `Dispatcher.open`.
+        In a small swarm it does what `open_as_fallback` does. Parameters, errors and None are those of
+        `Dispatcher.open`.
+        """
+        if not self.is_wanted:
+            return await self.open_as_fallback(node_id, peer_address, first, sink)
+        with suppress(NotLeader):
+            return await self.dispatcher.open(node_id, peer_address, first, sink)
+        return await self._relay(self._find_leader, node_id, peer_address, first, sink)
+
+    async def open_as_fallback(
+        self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
+    ) -> Session | RelayedSession | None:
+        """Begins a session here if this manager leads, and relays it if the agent cannot reach the leader.
+
+        It waits for no election: this manager may be cut off from the leader too, while another is not.
         """
         try:
             return await self.dispatcher.open(node_id, peer_address, first, sink)
         except NotLeader:
-            if not self.is_wanted:
+            leader = self._raft.leader if first.unreachable_managers else None
+            if leader is None or leader.address not in {*first.unreachable_managers} - {self.address}:
                 raise
+        return await self._relay(partial(self._try_leader, leader), node_id, peer_address, first, sink)
+
+    async def _relay(
+        self, connect: _Connect, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
+    ) -> Session | RelayedSession | None:
         validation.check_hello(first.hello)
-        link = await self._current_link()
+        link = await self._current_link(connect)
         if link is None:
             return await self.dispatcher.open(node_id, peer_address, first, sink)
         # Thousands of agents may have waited for this link.
@@ -112,9 +140,11 @@ class Relay:
             if self._link is not None and leader is not None and leader.node_id != self._link.leader_id:
                 # The former leader may be cut off, and not know yet that it was replaced.
                 self._link.abort()
+            if self._link is not None and self._link.is_idle and not self.is_large:
+                self._link.abort()
             if self.is_wanted and not self._raft.is_leader:
                 with suppress(NotLeader):
-                    await self._current_link()
+                    await self._current_link(self._find_leader)
             with suppress(TimeoutError):
                 async with asyncio.timeout(LINK_SECONDS):
                     seen = await self._raft.leadership(seen)
@@ -125,12 +155,12 @@ class Relay:
         if self._link is not None:
             self._link.abort()
 
-    async def _current_link(self) -> _Link | None:
-        """Returns the open link to the leader, or else the result of one shared `_find_leader`."""
+    async def _current_link(self, connect: _Connect) -> _Link | None:
+        """Returns the open link to the leader, or else the result of one shared call of `connect`."""
         if self._link is not None and self._link.is_open:
             return self._link
         if self._linking is None:
-            self._linking = asyncio.create_task(self._find_leader())
+            self._linking = asyncio.create_task(connect())
         # All waiting agents share the attempt: one that leaves does not end it.
         return await asyncio.shield(self._linking)
 
@@ -144,6 +174,7 @@ class Relay:
                         return None
                     leader = self._raft.leader
                     if leader is not None and (link := await self._linked(leader)) is not None:
+                        log.info("agents' sessions are relayed to the leader", leader=leader.node_id)
                         self._link = link
                         return link
                     await asyncio.sleep(PAUSE_SECONDS)
@@ -151,6 +182,16 @@ class Relay:
             raise NotLeader from None
         finally:
             self._linking = None
+
+    async def _try_leader(self, leader: pb.RaftMember) -> _Link:
+        """A link to this leader, in one attempt. Raises NotLeader if that fails."""
+        try:
+            self._link = await self._linked(leader)
+        finally:
+            self._linking = None
+        if self._link is None:
+            raise NotLeader
+        return self._link
 
     async def _linked(self, leader: pb.RaftMember) -> _Link | None:
         """Opens a link to the leader; None if it cannot be reached.
@@ -171,7 +212,6 @@ class Relay:
             # No error in here may end the manager.
             log.debug("cannot reach the leader", leader=leader.node_id, reason=repr(error))
             return None
-        log.info("agents' sessions are relayed to the leader", leader=leader.node_id)
         return link
 
 
@@ -227,6 +267,7 @@ class RelayedSession:
             self.error = error
             self.closed.set()
             self._link.forget(self._number)
+            self._sink.end()
 
 
 class _Link(Connection):
@@ -264,6 +305,10 @@ class _Link(Connection):
         )
         self.report_soon()
         return session
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._sessions
 
     def forget(self, number: int) -> None:
         if self._sessions.pop(number, None) is not None:

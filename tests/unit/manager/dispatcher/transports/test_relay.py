@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -237,7 +238,7 @@ async def test_a_session_that_was_given_up_before_it_began_ends_no_other() -> No
 async def test_a_lost_link_leaves_the_event_loop_to_others_while_its_sessions_end() -> None:
     link = relay_module._Link("m1", "10.0.0.2:2377")
     link.connection_made(_Wire())
-    sink = cast(MessageSink, None)
+    sink = Mock(MessageSink)
     sessions = [link.open(f"w{number}", "", pb.AgentMessage(), sink) for number in range(500)]
 
     link.connection_lost(None)
@@ -261,9 +262,7 @@ async def test_a_new_link_leaves_the_event_loop_to_others_while_sessions_begin(
     async with leading(store, managers=()) as dispatcher:
         relay = Relay(dispatcher, cast(Any, Leadership("")), dial=cast(Any, None), address="", nodes_min=1)
         relay._linking = asyncio.get_running_loop().create_future()
-        waiting = [
-            asyncio.create_task(relay.open(f"w{n}", "", first, cast(MessageSink, None))) for n in range(100)
-        ]
+        waiting = [asyncio.create_task(relay.open(f"w{n}", "", first, Mock(MessageSink))) for n in range(100)]
         await asyncio.sleep(0)
 
         link.connection_made(_Wire())
@@ -286,7 +285,7 @@ async def test_no_session_begins_on_a_link_that_was_lost() -> None:
     link.connection_lost(None)
 
     with pytest.raises(NotLeader) as refused:
-        link.open(NODE.id, "", pb.AgentMessage(), cast(MessageSink, None))
+        link.open(NODE.id, "", pb.AgentMessage(), Mock(MessageSink))
 
     assert refused.value.leader_address == "10.0.0.2:2377"
 
@@ -369,7 +368,7 @@ async def test_a_link_that_fails_in_an_unknown_way_is_tried_again(monkeypatch: p
     async with leading(make_store(NODE), managers=()) as dispatcher:
         relay = Relay(dispatcher, cast(Any, Leadership("10.0.0.1:2377")), dial=dial, address="", nodes_min=1)
         with pytest.raises(NotLeader):
-            await relay._current_link()
+            await relay._current_link(relay._find_leader)
 
     assert len(dialled) > 1
 
@@ -432,9 +431,9 @@ async def test_an_agent_that_says_nonsense_ends_only_its_own_session(said: bytes
             await each.send(pb.AgentMessage(hello=pb.Hello()))
         await dispatcher.sessions.connected(NODE.id, is_patient=True)
         await dispatcher.sessions.connected(other.id, is_patient=True)
-        assert isinstance(session, StreamSession) and session._transport is not None
+        assert isinstance(session._session, StreamSession)
 
-        session._transport.write(framed(said))
+        session._session._transport.write(framed(said))
         await dispatcher.sessions.disconnected(NODE.id)
 
         assert len(dispatcher.sessions) == 1

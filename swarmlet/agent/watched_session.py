@@ -1,0 +1,65 @@
+"""Wraps the connection of one session: notes when the manager was last heard, and names unreachable ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Collection
+
+from swarmlet.agent.link import LinkSession
+from swarmlet.api import pb
+
+LATE_PERIODS = 0.5
+"""How late an answer may be, in heartbeat periods. The node is Down when it is two periods late."""
+
+
+class Silence:
+    """Measures for how long a manager has said nothing, beginning with the attempt to connect."""
+
+    def __init__(self) -> None:
+        self._time = asyncio.get_running_loop().time
+        self._since = self._time()
+        self.has_heard = False
+        """Whether the manager has said anything."""
+
+    def record_message(self) -> None:
+        self._since, self.has_heard = self._time(), True
+
+    def seconds_left(self, period_seconds: float) -> float:
+        """Returns the time until the answer to the hello, or later to a heartbeat, is late."""
+        periods = 1 + LATE_PERIODS if self.has_heard else LATE_PERIODS
+        return self._since + periods * period_seconds - self._time()
+
+
+class WatchedSession:
+    """Implements `link.LinkSession`.
+
+    `unreachable` are the addresses of managers that the first message names. `on_heartbeat` is called
+    whenever one is acknowledged, and ends the session by raising.
+    """
+
+    def __init__(
+        self,
+        session: LinkSession,
+        silence: Silence,
+        unreachable: Collection[str],
+        on_heartbeat: Callable[[], None],
+    ) -> None:
+        self.transport = session.transport
+        self._session = session
+        self._silence = silence
+        self._unreachable = sorted(unreachable)
+        self._on_heartbeat = on_heartbeat
+
+    async def send(self, message: pb.AgentMessage) -> None:
+        if self._unreachable:
+            first, self._unreachable = pb.AgentMessage(unreachable_managers=self._unreachable), []
+            first.MergeFrom(message)
+            message = first
+        await self._session.send(message)
+
+    async def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]:
+        async for message in self._session:
+            self._silence.record_message()
+            if message.HasField("heartbeat_ack"):
+                self._on_heartbeat()
+            yield message
