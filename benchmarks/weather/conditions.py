@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic
 from uuid import uuid4
 
-from benchmarks.weather import broken_paths, workload
+from benchmarks.weather import broken_paths, partial_cuts, workload
 from benchmarks.weather.clusters import Cluster, CommandFailed, SwarmletCluster, call, run
 from benchmarks.weather.trial import Outcome, Role, Trial
 from swarmlet.lab import engines
@@ -84,6 +84,13 @@ def all_rows() -> list[Row]:
         Row("loss-5", "5 % loss", partial(_bad_links, ROUND_TRIP_SECONDS, 0.05), _undisturbed),
         Row("loss-20", "20 % loss", partial(_bad_links, ROUND_TRIP_SECONDS, 0.2), _undisturbed),
         *_paths(),
+        Row(
+            "only-followers",
+            "a worker reaches only the followers, for 60 s",
+            partial_cuts.cut_from_leader,
+            _undisturbed,
+            role="worker",
+        ),
         Row("push", "a push over 10 Mbit/s", _push, _undisturbed, has_docker=False, prepare=_use_reno),
     ]
     return [*three_managers, *_gaps("only-manager", "the only manager", "leader", managers=1, workers=2)]
