@@ -170,7 +170,9 @@ def status(form: str, directory: Path | None) -> None:
     from swarmlet.lab.vms import ports
 
     made = _load(directory)
-    nodes, forwarded = asyncio.run(made.statuses()), ports.load(made.layout)
+    nodes = asyncio.run(made.statuses())
+    # After a reboot of this computer, the last report is still there.
+    forwarded = ports.load(made.layout) if any(node.state != "killed" for node in nodes) else []
     if form == "json":
         listed = {"ports": [vars(port) for port in forwarded]} if made.layout.vms else {}
         click.echo(json.dumps({"nodes": [vars(node) for node in nodes], **listed}))

@@ -26,6 +26,9 @@ from swarmlet.lab.vms.switch import Switch
 _DAEMON_TIMEOUT_SECONDS = 60.0
 # With its socket, or the next request would start the daemon again.
 _UNITS = "swarmlet.socket swarmlet.service"
+_START_UNLESS_ACTIVE = (
+    f"systemctl is-active --quiet swarmlet.service && echo active || systemctl start {_UNITS}"
+)
 
 
 class VmLab(ClusterView):
@@ -62,11 +65,11 @@ class VmLab(ClusterView):
         if address:
             raise InvalidArgument("--address does not apply to virtual machines")
         machine = self.machine(name)
-        if await asyncio.to_thread(machine.pids):
-            await asyncio.to_thread(self._start_daemon, name)
-        else:
-            await asyncio.to_thread(self._power_on, machine)
-            await asyncio.to_thread(machine.await_boot)
+        was_on = bool(await asyncio.to_thread(machine.pids))
+        await asyncio.to_thread(self._running if was_on else self._power_on, name)
+        await machine.await_boot()
+        if was_on and await asyncio.to_thread(machine.run, _START_UNLESS_ACTIVE):
+            raise FailedPrecondition(f"{name} is running already")
         await self.await_daemon(name)
         await asyncio.to_thread(self._load_images, [name])
 
@@ -80,7 +83,8 @@ class VmLab(ClusterView):
 
     async def shut_down(self, name: str) -> None:
         """Has systemd shut the machine down, which first lets the daemon move its tasks away."""
-        await asyncio.to_thread(lambda: self._running(name).shut_down())
+        machine = await asyncio.to_thread(self._running, name)
+        await machine.shut_down()
 
     async def pause(self, name: str) -> None:
         """Freezes the whole machine. Its clock goes on."""
@@ -126,24 +130,15 @@ class VmLab(ClusterView):
     def _cut_nodes(self) -> frozenset[str]:
         return Switch(self.layout).cut_nodes()
 
-    def _power_on(self, machine: Machine) -> None:
-        found = qemu.find()
+    def _power_on(self, name: str) -> None:
+        machine, found = self.machine(name), qemu.find()
         resources.require_memory(1)
         # After a reboot of the host, several commands at once would each start a switch and a forwarder.
         with locked(self.layout.directory / layouts.VMS):
             if machine.pids():
-                raise FailedPrecondition(f"{machine.node.name} is running already")
+                raise FailedPrecondition(f"{name} is running already")
             machine.power_on(found)
             self.start_forwarder()
-
-    def _start_daemon(self, name: str) -> None:
-        machine = self._running(name)
-        self.start_forwarder()
-        machine.await_boot()
-        if machine.run(
-            f"systemctl is-active --quiet swarmlet.service && echo active || systemctl start {_UNITS}"
-        ):
-            raise FailedPrecondition(f"{name} is running already")
 
     def _load_images(self, names: Sequence[str]) -> None:
         directory = self.layout.directory / images.DIRECTORY

@@ -38,11 +38,13 @@ _GENERALIZE = """
 set -e
 swarmlet swarm leave --force
 systemctl stop swarmlet.socket swarmlet.service docker.socket docker.service
-rm -rf /var/lib/swarmlet /var/lib/docker/engine-id /root/.ssh/authorized_keys /var/log/journal/*
-apt-get clean || true
+rm -rf /var/lib/swarmlet /var/lib/docker/engine-id
+apt-get clean
 : >/etc/machine-id
 """
 """Removes what must differ between the copies of a disk. cloud-init renews the rest."""
+_FORGET_KEY = "rm /root/.ssh/authorized_keys"
+"""Later labs must not admit this lab's user. No further login is possible."""
 _FINISH = "touch /etc/cloud/cloud-init.disabled && sync"
 """Later boots are faster without cloud-init, which has nothing more to do."""
 
@@ -130,7 +132,7 @@ class _Setup:
         self._boot([machine], image)
         self._initialize(machine)
         machine.run(_GENERALIZE)
-        machine.shut_down()
+        asyncio.run(machine.shut_down(first=_FORGET_KEY))
         disks.flatten(machine.disk, base)
         machine.disk.unlink()
 
@@ -141,7 +143,7 @@ class _Setup:
             machine.write_seed()
             machine.power_on(self._qemu)
         for machine in machines:
-            machine.await_boot()
+            asyncio.run(machine.await_boot())
 
     def _form_swarm(self) -> None:
         first, *others = self._machines

@@ -1,7 +1,11 @@
-"""One virtual machine of a lab: boots it, waits for it, and runs commands there through ssh. Blocking."""
+"""One virtual machine of a lab: boots it, waits for it, and runs commands there through ssh.
+
+Methods block, except those that may wait for minutes: Ctrl-C could not end them in a thread.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import time
 from ipaddress import IPv4Address
@@ -65,21 +69,21 @@ class Machine:
         environment = layouts.marked_environment(self._layout.directory, node.directory)
         processes.spawn(qemu.machine_command(guest), log=self._log, environment=environment, group=None)
 
-    def await_boot(self) -> None:
+    async def await_boot(self) -> None:
         """Returns when systemd has started everything. Raises FailedPrecondition or Unavailable."""
         deadline = time.monotonic() + self._timeout_seconds
         errors = ""
         while (left_seconds := deadline - time.monotonic()) > 0:
-            if not self.pids():
+            if not await asyncio.to_thread(self.pids):
                 raise FailedPrecondition(
                     f"the QEMU of {self.node.name} has ended{processes.log_end(self._log)}"
                 )
-            done = self._ssh("systemctl is-system-running --wait", left_seconds)
+            done = await asyncio.to_thread(self._ssh, "systemctl is-system-running --wait", left_seconds)
             # Another status is that of a system with a failed unit, which may not matter.
             if done.returncode != SSH_FAILED:
                 return
             errors = done.stderr.decode(errors="replace").strip()
-            time.sleep(_POLL_SECONDS * self._layout.slowdown)
+            await asyncio.sleep(_POLL_SECONDS * self._layout.slowdown)
         raise Unavailable(
             f"{self.node.name} has not booted after {self._timeout_seconds:.0f} s ({errors}); "
             "its image must be for this processor, and have cloud-init, systemd and sshd"
@@ -94,18 +98,21 @@ class Machine:
             raise FailedPrecondition(f"a command failed on {self.node.name}: {reason}")
         return done.stdout
 
-    def shut_down(self) -> None:
-        """Shuts the system down in order, and returns when the power is off. Raises Unavailable."""
+    async def shut_down(self, first: str = "true") -> None:
+        """Runs the command `first`, shuts the system down in order, and returns when the power is off.
+
+        Raises Unavailable.
+        """
         # The connection may end before the command does.
-        done = self._ssh("systemctl poweroff", self._timeout_seconds)
+        done = await asyncio.to_thread(self._ssh, f"{first} && systemctl poweroff", self._timeout_seconds)
         deadline = time.monotonic() + self._timeout_seconds
-        while self.pids():
+        while await asyncio.to_thread(self.pids):
             if done.returncode not in (0, SSH_FAILED) or time.monotonic() > deadline:
                 raise Unavailable(
                     f"{self.node.name} does not shut down; `swarmlet lab kill {self.node.name}` cuts its "
                     f"power{processes.log_end(self._console)}"
                 )
-            time.sleep(_POLL_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
         processes.reap()
 
     def ssh_command(self, *options: str) -> list[str]:

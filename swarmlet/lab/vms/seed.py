@@ -27,8 +27,8 @@ def write_ssh_files(shared: Path) -> None:
         key = Ed25519PrivateKey.generate()
         replace_file(shared / name, [key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())])
         public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH)
-        (shared / f"{name}.pub").write_bytes(public)
-    (shared / "known_hosts").write_text(f"{_HOST_ALIAS} {(shared / f'{_HOST_KEY}.pub').read_text()}\n")
+        (shared / f"{name}.pub").write_bytes(public + b"\n")
+    (shared / "known_hosts").write_text(f"{_HOST_ALIAS} {(shared / f'{_HOST_KEY}.pub').read_text()}")
     settings = {
         "IdentityFile": ssh_path(shared / _USER_KEY),
         "IdentitiesOnly": "yes",

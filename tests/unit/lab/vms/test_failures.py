@@ -24,7 +24,7 @@ from swarmlet.lab.vms import machine, qemu
 
 def await_boot(self, original=machine.Machine.await_boot):
     print("booting", flush=True)
-    original(self)
+    return original(self)
 
 machine.Machine.await_boot, qemu._KVM = await_boot, Path("/nonexistent")
 main()
