@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 6
+FEATURE_LEVEL = 7
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -34,6 +34,7 @@ node's description says which level its version knows.
 5: project folders that keep what tasks write; backups of databases, and their rehearsals.
 6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
    what tasks save.
+7: disruption budgets.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2

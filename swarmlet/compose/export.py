@@ -243,6 +243,7 @@ def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str
     found = {
         **spec,
         **{gate + key: value for gate in ("Canary", "PreStart") for key, value in spec.get(gate, {}).items()},
+        **spec.get("DisruptionBudget", {}),
         **settings,
         **settings.get("Schedule", {}),
         **template.get("RestartPolicy", {}),

@@ -214,6 +214,8 @@ EXTRAS = Record(
         ),
         **SCHEDULE.fields,
         "follow_image": Duration(api="FollowImage"),
+        "max_unavailable": Count(api="MaxUnavailable"),
+        "max_unavailable_group": Text(api="Group"),
         "update_canary": Count(api="CanaryTasks"),
         "update_canary_wait": Duration(api="CanaryWait"),
         # Also here, since Docker's client refuses a file that has it among the service's own keys.

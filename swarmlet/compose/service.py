@@ -87,12 +87,19 @@ class ServiceConverter:
                 "Routes": self._routes(),
             },
             "Canary": _given(Tasks=self._extras.get("CanaryTasks"), Wait=self._extras.get("CanaryWait")),
+            "DisruptionBudget": self._budget(),
             "PreStart": _given(Steps=self._pre_start(), Timeout=self._extras.get("PreStartTimeout")),
         }
 
     def _refuse(self, text: str, *keys: str) -> None:
         path = ("services", self._name, *keys)
         self._project.refuse(path, f"service {self._name}: {text}")
+
+    def _budget(self) -> dict[str, Any] | None:
+        limit, group = self._extras.get("MaxUnavailable"), self._extras.get("Group")
+        if limit is None and group:
+            self._refuse("max_unavailable_group needs max_unavailable", "x-swarmlet", "max_unavailable_group")
+        return None if limit is None else {"MaxUnavailable": limit, "Group": group}
 
     def _container(self) -> dict[str, Any]:
         service = self._service

@@ -16,7 +16,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
-from swarmlet.control.resources.revisions import with_present_backup
+from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.resources.services import check_level, updated_spec
 from swarmlet.control.validation.acme_settings import check_acme_secret_change
 from swarmlet.control.validation.backups import check_secret_change
@@ -115,7 +115,7 @@ def checked_update(
     if is_rollback:
         if refusal := rollback_refusal(current.spec, requested):
             raise FailedPrecondition(refusal)
-        spec = with_present_backup(requested, current.spec)
+        spec = with_present_safeguards(requested, current.spec)
         resolve_networks(view, spec)
         check_allowed(view, spec)
     else:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.control.resources.revisions import with_present_backup
+from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
 from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
 from swarmlet.stack.plan import Plan
@@ -30,7 +30,7 @@ def rollback_target(
         earlier = next((each.spec for each in revisions if each.number == number), None)
     if earlier is None:
         return None, []
-    spec = with_present_backup(earlier, present)
+    spec = with_present_safeguards(earlier, present)
     if number is not None:
         scale_like(spec.mode, present.mode)
     elif is_same_revision(spec, present):
@@ -42,6 +42,8 @@ def rollback_target(
             + (". The backup settings stay" if spec.backup != earlier.backup else "")
         ]
     notes = [f"service {name} keeps its present backup settings"] if spec.backup != earlier.backup else []
+    if spec.disruption_budget != earlier.disruption_budget:
+        notes.append(f"service {name} keeps its present --max-unavailable")
     if number is None and service.update_status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
         notes.append(
             f'the last change of {name} was a rollback, which this one undoes. "swarmlet service history '

@@ -17,6 +17,7 @@ from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.registry.reference import followed_tag
+from swarmlet.rules.budget import budget_group
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.storage import claimable_names, is_data_path
@@ -254,6 +255,7 @@ class Tables:
                 "previous_config": lambda s: _configs_of(s.previous_spec),
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
+                "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
                 "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
                 "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
                 "password_secret": lambda s: password_secrets(s.spec),

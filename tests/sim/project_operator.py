@@ -10,8 +10,8 @@ import random
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
@@ -20,25 +20,20 @@ from unittest import mock
 import yaml
 
 from swarmlet.api import pb, taskstate
-from swarmlet.cli.provision import remove, upgrade
-from swarmlet.cli.provision.host import Host
-from swarmlet.cli.remote import session
 from swarmlet.control.operations.restic import Restic
 from swarmlet.store.watch import Change
-from tests.sim import lockstep
 from tests.sim.clusterruns import exceptions_are_violations
 from tests.sim.clusterworld import ClusterWorld
 from tests.sim.ledger import TARGET, DatabaseEngine, Ledger
 from tests.sim.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
 from tests.sim.schedule import Step
+from tests.sim.ssh import hosts_without_ssh
 from tests.sim.terminal import Result
 from tests.sim.volumes import COPY_SECONDS, Copy
 
 STACK = "shop"
 HOME = "w0"
 """Where the database first runs."""
-REBOOT_SECONDS = 20.0
-"""Long enough for tasks to move, as they do when a host shuts down."""
 LOST_SECONDS = 45.0
 _FLAGS = {"--allow-data-loss", "--force"}
 _OURS_ALONE = (
@@ -133,7 +128,7 @@ class ProjectOperator(Operator):
         self._gone: set[str] = set()
         self._saved: list[bytes] = []
         self._patches = ExitStack()
-        self._patches.enter_context(self._hosts_without_ssh())
+        self._patches.enter_context(hosts_without_ssh(world, self._gone))
         self._patches.enter_context(self._repository())
 
     def close(self) -> None:
@@ -325,36 +320,6 @@ class ProjectOperator(Operator):
             return b'{"total_bytes_processed": 1}'
 
         return mock.patch.object(Restic, "run", run)
-
-    @contextmanager
-    def _hosts_without_ssh(self) -> Iterator[None]:
-        world, reboots = self.world, dict.fromkeys(self.world.hosts, 0)
-
-        async def reboot(name: str) -> None:
-            with world.disturbed_for(REBOOT_SECONDS):
-                world.crash(name, power=True)
-            # Not from the command's process: the daemon would become a part of that.
-            world.loop.call_later(REBOOT_SECONDS, world.start, name)
-            await asyncio.sleep(REBOOT_SECONDS)
-            reboots[name] += 1
-
-        def step(host: Host, name: str, *words: str) -> dict[str, str]:
-            node = host.destination.host
-            if name == "end_boot" and words == (f"boot-{reboots[node]}",):
-                lockstep.block_on(lambda: reboot(node))
-            facts = {"system": "Linux", "venv": "python3", "apt": "yes", "systemd": "yes", "engine": "yes"}
-            return {**facts, "node": f"active,{node},simulated", "boot": f"boot-{reboots[node]}"}
-
-        def uninstall(_options: object, host: Host, **_: object) -> None:
-            self._gone.add(host.destination.host)
-
-        with (
-            mock.patch.object(session, "run", lambda *_, **__: session.Completed(0, b"0 root", "")),
-            mock.patch.multiple(Host, _run=step, copy_release=lambda _: None, activate=lambda _: None),
-            mock.patch.object(remove, "_uninstall", uninstall),
-            mock.patch.object(upgrade, "is_begun", lambda _: True),
-        ):
-            yield
 
     def _are_nodes_up(self) -> bool:
         nodes = [node for node in self._view.nodes if node.id not in self._gone]

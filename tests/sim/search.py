@@ -17,6 +17,7 @@ from typing import cast
 import structlog
 
 from tests.sim import mutants, operator_mutants
+from tests.sim.budgetruns import budget_schedule, play_budget
 from tests.sim.clock import run_virtually
 from tests.sim.clusterruns import ClusterRun
 from tests.sim.clusterschedule import cluster_schedule
@@ -35,6 +36,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "weather": weather_schedule,
     "cluster": cluster_schedule,
     "placement": placement_schedule,
+    "budget": budget_schedule,
     "gaps": gap_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
@@ -69,6 +71,7 @@ def play(schedule: Schedule) -> Outcome:
         players = {
             "cluster": _play_cluster,
             "placement": _play_cluster,
+            "budget": _play_budget,
             "gaps": _play_gaps,
             "operator": _play_operator,
             "project": _play_operator,
@@ -113,6 +116,20 @@ def _play_gaps(schedule: Schedule) -> Outcome:
         len(checker.operations),
         schedule.seconds,
         checker.history,
+    )
+
+
+def _play_budget(schedule: Schedule) -> Outcome:
+    operator = run_virtually(lambda: play_budget(schedule))
+    checker, stops = operator.world.invariants, operator.checker.stops
+    return Outcome(
+        schedule.kind,
+        schedule.seed,
+        checker.violations,
+        stops,
+        schedule.seconds,
+        checker.history,
+        operator.story,
     )
 
 

@@ -58,6 +58,10 @@ class _LossKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LossKind.Val
     """A path loses its access rules."""
     LOSS_KIND_WAIT: _LossKind.ValueType  # 6
     """A service stops until the node with its data is back."""
+    LOSS_KIND_FEWER_REPLICAS: _LossKind.ValueType  # 7
+    """Replicas with data of their own stop, and no disruption budget limits how many."""
+    LOSS_KIND_BUDGET: _LossKind.ValueType  # 8
+    """A disruption budget keeps replicas on a node that they are to leave."""
 
 class LossKind(_LossKind, metaclass=_LossKindEnumTypeWrapper): ...
 
@@ -73,6 +77,10 @@ LOSS_KIND_PATH_OPENS: LossKind.ValueType  # 5
 """A path loses its access rules."""
 LOSS_KIND_WAIT: LossKind.ValueType  # 6
 """A service stops until the node with its data is back."""
+LOSS_KIND_FEWER_REPLICAS: LossKind.ValueType  # 7
+"""Replicas with data of their own stop, and no disruption budget limits how many."""
+LOSS_KIND_BUDGET: LossKind.ValueType  # 8
+"""A disruption budget keeps replicas on a node that they are to leave."""
 Global___LossKind: _TypeAlias = LossKind  # noqa: Y015
 
 class _FindingSeverity:

@@ -2122,6 +2122,33 @@ class BackupPolicy(_message.Message):
 Global___BackupPolicy: _TypeAlias = BackupPolicy  # noqa: Y015
 
 @_typing.final
+class DisruptionBudget(_message.Message):
+    """No planned act stops a running replica if more than `max_unavailable` would then be missing.
+    From feature level 7 on.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAX_UNAVAILABLE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    max_unavailable: _builtins.int
+    group: _builtins.str
+    """The replicas of all services of one stack, or of none, that have this group count together."""
+    def __init__(
+        self,
+        *,
+        max_unavailable: _builtins.int = ...,
+        group: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "max_unavailable", b"max_unavailable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DisruptionBudget: _TypeAlias = DisruptionBudget  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2157,6 +2184,7 @@ class ServiceSpec(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     PRE_START_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    DISRUPTION_BUDGET_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     follow_image_ns: _builtins.int
     """How often the leader asks the registry whether the image's tag has a new digest; 0: never."""
@@ -2180,6 +2208,8 @@ class ServiceSpec(_message.Message):
     def pre_start(self) -> Global___PreStart: ...
     @_builtins.property
     def backup(self) -> Global___BackupPolicy: ...
+    @_builtins.property
+    def disruption_budget(self) -> Global___DisruptionBudget: ...
     def __init__(
         self,
         *,
@@ -2195,10 +2225,11 @@ class ServiceSpec(_message.Message):
         canary: Global___Canary | None = ...,
         pre_start: Global___PreStart | None = ...,
         backup: Global___BackupPolicy | None = ...,
+        disruption_budget: Global___DisruptionBudget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "endpoint_spec", b"endpoint_spec", "mode", b"mode", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "disruption_budget", b"disruption_budget", "endpoint_spec", b"endpoint_spec", "mode", b"mode", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "disruption_budget", b"disruption_budget", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,7 +22,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import by_position, files, names, words
 from swarmlet.cli.framework.flags import format_flag, ids_flag, quiet_flag
-from swarmlet.cli.losses import ALLOW_FLAG, allow_flag, losses_of, refuse_data_loss, restarted
+from swarmlet.cli.losses import ALLOW_FLAG, Warnings, allow_flag, losses_of, refuse_data_loss, restarted
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.requests import filters_of, print_each
@@ -156,8 +156,10 @@ def _add_update(group: Group, word: str) -> None:
 
         client = options.connect()
         users = _users(client, word, reference) if data else []
-        if users and not allow_data_loss:
-            refuse_data_loss(losses_of(client, specs=[restarted(each.spec) for each in users]), ALLOW_FLAG)
+        losses = losses_of(client, specs=[restarted(each.spec) for each in users]) if users else ()
+        if not allow_data_loss:
+            refuse_data_loss(losses, ALLOW_FLAG)
+        Warnings().announce(loss for loss in losses if loss.kind == pb.LOSS_KIND_FEWER_REPLICAS)
         # Services with pre_start may need the others.
         later = [service for service in users if service.spec.pre_start.steps]
         later = later if not detach and len(later) < len(users) else []

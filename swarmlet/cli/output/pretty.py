@@ -73,6 +73,7 @@ def pretty_service(service: pb.Service) -> str:
         *_rollout("UpdateConfig", "Update order:      ", spec.update_config),
         *_rollout("RollbackConfig", "Rollback order:    ", spec.rollback_config),
         *_gates(spec),
+        *_budget(service),
         "ContainerSpec:",
         f" Image:\t\t{container.image}",
         *_container(container),
@@ -205,6 +206,16 @@ def _gates(spec: pb.ServiceSpec) -> Iterator[str]:
             image = [f"(in {step.image})"] if step.image else []
             yield f" Step:\t\t{' '.join([*step.command, *step.args, *image])}"
         yield f" Timeout:\t{format_duration(spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS)}"
+
+
+def _budget(service: pb.Service) -> Iterator[str]:
+    if not service.spec.HasField("disruption_budget"):
+        return
+    budget, wait = service.spec.disruption_budget, service.budget_wait
+    yield "DisruptionBudget:"
+    yield f" Max unavailable: {budget.max_unavailable}"
+    fields = {" Group:\t\t": budget.group, " Waiting:\t": wait.reason, " To go on:\t": wait.remedy}
+    yield from (title + value for title, value in fields.items() if value)
 
 
 def _placement(placement: pb.Placement) -> Iterator[str]:

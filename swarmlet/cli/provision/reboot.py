@@ -1,7 +1,7 @@
 """Reboots the hosts of nodes through ssh, one at a time.
 
 Nodes are not drained: a daemon moves its tasks away when its host shuts down, and so a node and its pinned
-services come back also if this command is interrupted.
+services come back also if this command is interrupted. Only a disruption budget may need a drain.
 """
 
 from __future__ import annotations
@@ -50,12 +50,16 @@ def reboot_nodes(
         if node_id not in due:
             host.say("was rebooted by the run that was interrupted")
     waiting = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_WAIT]
+    waiting += dict.fromkeys(
+        describe_loss(each) for each in losses if each.kind == pb.LOSS_KIND_FEWER_REPLICAS
+    )
     warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
     for line in [*waiting, *_manager_notices(client, nodes, due)]:
         click.echo(line, err=True)
     for node in restart.in_order(due):
         host = hosts[node.id]
         restart.begin(node, host)
+        restart.wait_for_budgets(node, host)
         _reboot(restart, node, host)
         restart.finish(node.id, host)
         click.echo(f"{node.description.hostname} was rebooted.")

@@ -22,7 +22,7 @@ from swarmlet.cli.options import GlobalOptions, user_errors
 from swarmlet.cli.provision import enroll, removal_checks
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.host import RUN_AGAIN, Host, Refused, hosts_from
-from swarmlet.cli.provision.rolling import why_not_empty
+from swarmlet.cli.provision.rolling import reporter, why_not_empty
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.remote import session
 from swarmlet.cli.requests import warn
@@ -218,7 +218,8 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
     _check_data(client, node, settings)
     warn([f"{name}: draining"])
     client.update(pb.Node, node.id, edit)
-    wait_until(lambda: why_not_empty(client, node.id), settings.timeout_seconds)
+    report = reporter(lambda text: warn([f"{name}: {text}"]))
+    wait_until(lambda: why_not_empty(client, node.id, report), settings.timeout_seconds)
     wait_until(why_not_replaced, settings.timeout_seconds)
     warn(
         sorted({f"WARNING: a task of {task.service_name} waits: {task.status.err}" for task in not_running()})

@@ -5,6 +5,7 @@ All progress is in labels of the nodes, so an interrupted run can be repeated, a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol
@@ -20,6 +21,7 @@ from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.wait.stalled import not_running
+from swarmlet.rules.budget import budget_group, describe_wait
 from swarmlet.rules.routes.router import is_router
 
 _BEGUN_LABEL = "swarmlet.restart"
@@ -71,13 +73,32 @@ class RollingRestart:
         """Moves the node's tasks away, unless that interrupts a service or loses data. Raises CliError."""
         if names := self._only_on(node):
             progress.say(f"not draining, as no other node runs {', '.join(names)}")
-        elif names := sorted({loss.service for loss in losses_of_drain(self.client, node)}):
+        elif names := self._with_data_on(node):
             progress.say(f"not draining, as it has data of {', '.join(names)}")
         elif self._has_others(node):
             progress.say("draining")
             with progress.step("drain the node"):
-                self.client.update(pb.Node, node.id, _drain)
-                self.wait_until(lambda: why_not_empty(self.client, node.id))
+                self._empty(node, progress)
+
+    def wait_for_budgets(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until the budgets let the node's replicas stop, before its host goes down. Raises CliError.
+
+        A shutdown does not wait long enough for several replicas of one budget to leave in turn, so such a
+        node is drained first.
+        """
+        report = reporter(progress.say)
+
+        def why_not() -> str:
+            losses = losses_of_drain(self.client, node)
+            waits = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_BUDGET]
+            report(waits)
+            return "\n".join([*waits, "It is still so"]) if waits else ""
+
+        with progress.step("wait for --max-unavailable"):
+            self.wait_until(why_not)
+            if self._exceeds_a_budget(node):
+                progress.say("draining, as it has more replicas than may be missing at once")
+                self._empty(node, progress)
 
     def finish(self, node_id: str, progress: Progress, version: str = "") -> None:
         """Waits for the node, with this version if one is given, and for the services. Raises CliError."""
@@ -133,6 +154,27 @@ class RollingRestart:
 
         wait_until(attempt, self._timeout_seconds)
 
+    def _empty(self, node: pb.Node, progress: Progress) -> None:
+        self.client.update(pb.Node, node.id, _drain)
+        report = reporter(progress.say)
+        self.wait_until(lambda: why_not_empty(self.client, node.id, report))
+
+    def _exceeds_a_budget(self, node: pb.Node) -> bool:
+        """Whether the node runs more replicas of a service or group than its budget lets stop at once."""
+        tasks = self.client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
+        specs = {each.id: each.spec for each in self.client.find(pb.Service)}
+        running = (specs.get(task.service_id) for task in tasks if is_running(task) and not task.one_off)
+        limited = [spec for spec in running if spec is not None and spec.HasField("disruption_budget")]
+        counts = Counter(budget_group(spec) or spec.name for spec in limited)
+        return any(
+            counts[budget_group(spec) or spec.name] > spec.disruption_budget.max_unavailable
+            for spec in limited
+        )
+
+    def _with_data_on(self, node: pb.Node) -> list[str]:
+        losses = losses_of_drain(self.client, node)
+        return sorted({loss.service for loss in losses if loss.kind != pb.LOSS_KIND_BUDGET})
+
     def _why_not_restart(self, node: pb.Node) -> str:
         """Returns why a manager may not restart now: all others must be ready. Empty if it may."""
         if not node.HasField("manager_status"):
@@ -173,11 +215,33 @@ def unlock_notices(client: Client, hosts: Mapping[str, Host]) -> list[str]:
     ]
 
 
-def why_not_empty(client: Client, node_id: str) -> str:
-    """Returns why the node is not drained yet; empty if all of its tasks but the router have ended."""
+def why_not_empty(client: Client, node_id: str, report: Callable[[list[str]], None]) -> str:
+    """Returns why the node is not drained yet; empty if all of its tasks but the router have ended.
+
+    `report` gets what their budgets wait for.
+    """
     tasks = client.find(pb.Task, pb.Filter(key="node", values=[node_id]))
-    count = sum(is_occupying(task) and not is_router(task) for task in tasks)
-    return f"{count} of its tasks have not ended" if count else ""
+    left = [task for task in tasks if is_occupying(task) and not is_router(task)]
+    if not left:
+        return ""
+    kept = {task.service_id for task in left if is_running(task)}
+    services = [each for each in client.find(pb.Service) if each.id in kept] if kept else []
+    waits = [describe_wait(each.budget_wait) for each in services if each.HasField("budget_wait")]
+    report(waits)
+    return "\n".join([*waits, f"{len(left)} of its tasks have not ended"])
+
+
+def reporter(say: Callable[[str], None]) -> Callable[[list[str]], None]:
+    """Returns a function that says each reason of a wait once."""
+    said: set[str] = set()
+
+    def report(waits: list[str]) -> None:
+        for text in waits:
+            if text not in said:
+                said.add(text)
+                say(f"waiting: {text}")
+
+    return report
 
 
 def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:

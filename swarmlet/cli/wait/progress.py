@@ -26,6 +26,7 @@ from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
 from swarmlet.rules.backups.coverage import inner_volumes
+from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.convergence.convergence import (
     REQUEUE_SECONDS,
     Convergence,
@@ -318,9 +319,28 @@ def wait_for_services(
 
 def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], None]:
     """What to call with a service after each look at it."""
-    if is_alone:
-        one = OneService(display)
-        return lambda awaited: one.draw(awaited.outlook) if awaited.outlook and not awaited.error else None
+    draw_progress = _drawing_one(display) if is_alone else _drawing_many(display)
+    shown: dict[str, pb.BudgetWait] = {}
+
+    def draw(awaited: PendingService) -> None:
+        draw_progress(awaited)
+        if awaited.outlook is None or awaited.is_over:
+            return
+        wait, before = awaited.outlook.service.budget_wait, shown.get(awaited.name, pb.BudgetWait())
+        if wait.reason and wait.reason != before.reason:
+            # As a settled line, since a terminal cuts the others off at its width.
+            display.settle("waiting", wait.reason if wait.remedy == before.remedy else describe_wait(wait))
+            shown[awaited.name] = wait
+
+    return draw
+
+
+def _drawing_one(display: Display) -> Callable[[PendingService], None]:
+    one = OneService(display)
+    return lambda awaited: one.draw(awaited.outlook) if awaited.outlook and not awaited.error else None
+
+
+def _drawing_many(display: Display) -> Callable[[PendingService], None]:
     drawn: set[str] = set()
 
     def draw(awaited: PendingService) -> None:

@@ -72,7 +72,7 @@ def new_revisions(
         same = [
             each.number
             for each in earlier
-            if is_same_revision(with_present_backup(each.spec, service.spec), service.spec)
+            if is_same_revision(with_present_safeguards(each.spec, service.spec), service.spec)
         ]
         revision.restores = update.revision if update.revision in same else max(same, default=0)
     return [*added, revision]
@@ -99,7 +99,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
             f'"swarmlet service history --revision {number} {name}" shows its settings, '
             'for "swarmlet service update"'
         )
-    spec = with_present_backup(revision.spec, service.spec)
+    spec = with_present_safeguards(revision.spec, service.spec)
     rejoin_networks(view, spec, revision.network_names)
     scale_like(spec.mode, service.spec.mode)
     container, present = spec.task_template.container_spec, service.spec.task_template.container_spec
@@ -109,13 +109,15 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     return spec
 
 
-def with_present_backup(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
-    """Returns a copy of an earlier spec for a rollback, which keeps the present backup settings.
+def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
+    """Returns a copy of an earlier spec for a rollback, which keeps the present backups and budget.
 
-    If these do not fit the earlier spec, as when that has no volume, it keeps its own. An imported service
-    does not begin to wait again for a host that has moved.
+    If the backup settings do not fit the earlier spec, as when that has no volume, it keeps its own. An
+    imported service does not begin to wait again for a host that has moved.
     """
     earlier = deepcopy(earlier)
+    if present.HasField("disruption_budget"):
+        earlier.disruption_budget.CopyFrom(present.disruption_budget)
     for constraint in set(awaited_constraints(earlier)) - set(awaited_constraints(present)):
         earlier.task_template.placement.constraints.remove(constraint)
     spec = deepcopy(earlier)

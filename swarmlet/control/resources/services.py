@@ -30,7 +30,7 @@ from swarmlet.control.resources.revisions import (
     rejoin_networks,
     revisions_of,
     spec_of_revision,
-    with_present_backup,
+    with_present_safeguards,
 )
 from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
@@ -235,7 +235,7 @@ class Services(ControlBase):
         """Returns the service rolled back to `spec`, or else to its previous spec."""
         if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
-        previous = spec or with_present_backup(current.previous_spec, current.spec)
+        previous = spec or with_present_safeguards(current.previous_spec, current.spec)
         if refusal := rollback_refusal(current.spec, previous):
             raise FailedPrecondition(refusal)
         if gone := rejoin_networks(view, previous, network_names(revisions_of(view, current))):

@@ -84,6 +84,7 @@ def validate_service_spec(spec: pb.ServiceSpec) -> None:
     _validate_update(spec.update_config, "update")
     _validate_update(spec.rollback_config, "rollback")
     _validate_gates(spec)
+    _validate_budget(spec)
     validate_policy(spec)
     _validate_endpoint(spec.endpoint_spec)
 
@@ -282,6 +283,20 @@ def _validate_update(config: pb.UpdateConfig, word: str) -> None:
     # Written so that NaN is refused.
     if not 0 <= config.max_failure_ratio <= 1:
         raise InvalidArgument(f"TaskSpec: {word}-maxfailureratio cannot be less than 0 or bigger than 1")
+
+
+def _validate_budget(spec: pb.ServiceSpec) -> None:
+    budget = spec.disruption_budget
+    if spec.HasField("disruption_budget") and not spec.mode.HasField("replicated"):
+        raise InvalidArgument(
+            "max-unavailable needs a replicated service: other modes have no number of replicas to count from"
+        )
+    if budget.max_unavailable > REPLICAS_MAX:
+        raise InvalidArgument(f"max-unavailable must be at most {REPLICAS_MAX}")
+    if budget.group and not (_NAME.fullmatch(budget.group) and len(budget.group) <= NAME_LENGTH_MAX):
+        raise InvalidArgument(
+            f"max-unavailable-group must be a name of at most {NAME_LENGTH_MAX} letters, digits, - and _"
+        )
 
 
 def _validate_gates(spec: pb.ServiceSpec) -> None:

@@ -5,6 +5,7 @@ state, and lets the real scheduler place the new tasks. `comparison` reports eac
 its data. No rule here predicts where a task goes: a second model of the scheduler would differ from it, and
 each difference would be a loss that nobody is told of.
 
+`replicas` counts the replicas that keep running.
 The other modules report what does not depend on that: `leftovers`, `removed_nodes`, `settings` and `writers`.
 """
 
@@ -19,6 +20,7 @@ from swarmlet.manager.losses.comparison import compare
 from swarmlet.manager.losses.leftovers import forgotten_data
 from swarmlet.manager.losses.outcome import LossTrial
 from swarmlet.manager.losses.removed_nodes import claims_of_removed, unused_volumes
+from swarmlet.manager.losses.replicas import HeldDrains, fewer_replicas
 from swarmlet.manager.losses.settings import of_settings
 from swarmlet.manager.losses.writers import path_writers, volume_writers
 from swarmlet.manager.scheduler.trial import run_in_slices
@@ -49,6 +51,7 @@ def losses_in_steps(
     """
     change = Change(view, request)
     trial = LossTrial(change, now)
+    drains = HeldDrains(view, change.nodes, now)
     yield from [
         *claims_of_removed(change),
         *of_settings(change),
@@ -60,4 +63,6 @@ def losses_in_steps(
     for outcome in trial.outcomes:
         yield from path_writers(trial, outcome)
         yield from compare(trial, outcome)
+        yield from fewer_replicas(trial, outcome)
+    yield from drains.losses(trial)
     yield from unused_volumes(trial)

@@ -165,7 +165,7 @@ class _Comparison:
             # It has been waiting before, or does not wait for this node.
             return
         if slot.slot in self.outcome.ended or not self._fits(data.node_id):
-            yield self._stops(data)
+            yield self._stops(data, slot.slot[0])
         elif successor.status.pending_reason == VOLUME and not self.outcome.is_idle:
             text = f"the next task of service {self.name} cannot start yet: {successor.status.err}"
             yield self._loss(pb.LOSS_KIND_WAIT, text)
@@ -358,9 +358,14 @@ class _Comparison:
         remedy = "" if is_global(self.spec.mode) else f"{how_to_pin(self.name)} leads it there"
         return self._loss(kind, text, remedy)
 
-    def _stops(self, data: Data) -> pb.Loss:
+    def _stops(self, data: Data, number: int = 0) -> pb.Loss:
+        who = (
+            f"replica {self.name}.{number}"
+            if self.spec.mode.replicated.replicas > 1
+            else f"service {self.name}"
+        )
         verb = "waits" if self.outcome.is_idle else "stops, and waits"
-        text = f"service {self.name} {verb} for {self._host(data)}, which has its data"
+        text = f"{who} {verb} for {self._host(data)}, which has its data"
         if not self._fits(data.node_id):
             text += " but would not meet its constraints"
         if self.placement.sticky_volumes and data.key is None:

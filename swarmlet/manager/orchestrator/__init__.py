@@ -2,7 +2,8 @@
 
 `services` and `jobs` have the controllers of services; `reaper` deletes old tasks. `slot`
 decides about one slot, `rollout` about the order among slots, `gate` and `pre_start` how far a
-new revision may spread, `restart` whether a task that ended is followed by another, `cron` when a job runs.
+new revision may spread, `budget` whether a running task may be stopped, `restart` whether a task that ended
+is followed by another, `cron` when a job runs.
 Nothing here talks to a node: this package creates tasks and sets their desired states, and the scheduler
 and the agents do the rest.
 """

@@ -13,6 +13,7 @@ from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
+from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
@@ -47,6 +48,7 @@ class PlanContext:
         self.is_rolling = self.is_updating and not self.is_held_back
         """Whether the update will replace every outdated task."""
         self.update_config = _update_config(service)
+        self.budget = Budget(view, service, now)
         self.takeovers_left = 0
         """How many more tasks may be stopped now because their successors are prepared."""
         self._constraints = service.spec.task_template.placement.constraints

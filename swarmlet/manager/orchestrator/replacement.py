@@ -87,6 +87,9 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bo
         return False
     if not new.takes_place_of or not _is_prepared(s, new) or s.takeovers_left <= 0:
         return True
+    if not s.budget.allows(old):
+        # Before the count: the takeover of another slot may be what the budget waits for.
+        return True
     s.takeovers_left -= 1
     return False
 

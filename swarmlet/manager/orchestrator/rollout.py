@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
+from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
@@ -22,14 +23,14 @@ from swarmlet.control.resources.revisions import (
     network_names,
     rejoin_networks,
     revisions_of,
-    with_present_backup,
+    with_present_safeguards,
 )
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
-from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.manager.orchestrator.slot import replace, retire
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     NodeFit,
@@ -37,7 +38,6 @@ from swarmlet.manager.orchestrator.tasks import (
     ended_by_itself,
     is_over,
     reached_running_at,
-    stop,
     time_of,
     unchanged_service,
     was_assigned,
@@ -296,7 +296,9 @@ def _advance(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
         pause = max(delay, SETTLE) if slot.replaced else delay
         if slot.progress is Progress.IDLE:
             busy += 1
-            plan.edits.append(_replace(s, slot))
+            # It may still run, on a node that it has to leave.
+            if may_be_joined(s, slot.old, slot.slot) or s.budget.allows(slot.old):
+                plan.edits.append(_replace(s, slot))
         elif slot.progress is Progress.CHANGING:
             busy += 1
             if _waits_for_node(slot.old):
@@ -304,11 +306,14 @@ def _advance(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
         elif slot.is_replaced and slot.reached_at and not is_over(slot.reached_at + pause, pause, s.now):
             busy += 1
             plan.requeue_at(slot.reached_at + pause)
+        elif slot.replaced and not s.budget.allows(slot.replaced):
+            busy += 1
         elif slot.replaced and waiting:
             # If no other slot waits for its turn, the old task stays longer: see `replacement.OVERLAP_MAX`.
-            plan.edits.append(stop(slot.replaced.id, s.now))
+            plan.edits.append(retire(s, slot.replaced))
     limit = config.parallelism or len(judged)
-    for slot, _ in zip(waiting, range(limit - busy), strict=False):
+    allowed = (slot for slot in waiting if s.starts_first or s.budget.allows_preparing(slot.old))
+    for slot in islice(allowed, max(limit - busy, 0)):
         plan.edits.append(_replace(s, slot))
 
 
@@ -399,7 +404,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     service = unchanged_service(tx, s.service)
     if service is None or not service.HasField("previous_spec"):
         return
-    previous = with_present_backup(service.previous_spec, service.spec)
+    previous = with_present_safeguards(service.previous_spec, service.spec)
     obstacle = (
         (_KEEPS_CANARIES if service.gate.keeps_canaries else "")
         or rejoin_networks(tx.view, previous, network_names(revisions_of(tx.view, service)))

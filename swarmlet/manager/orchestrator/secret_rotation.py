@@ -7,6 +7,7 @@ run for the monitor time, the stable revision gets it, and its tasks are replace
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
@@ -40,7 +41,8 @@ def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: Plan) -> pb.
             plan.requeue_at(time_of(task.running_since) + pause)
     # Those that the old data no longer lets run come first.
     waiting.sort(key=lambda slot: s.is_up(slot.outdated[0]))
-    for slot in waiting[: max((s.update_config.parallelism or len(slots)) - busy, 0)]:
+    allowed = (slot for slot in waiting if s.budget.allows(slot.outdated[0]))
+    for slot in islice(allowed, max((s.update_config.parallelism or len(slots)) - busy, 0)):
         plan.edits.append(replace(s, slot.outdated[0], like=stable_for(s.service, slot.tasks)))
     if not waiting and not busy:
         plan.edits.append(_finish(s))

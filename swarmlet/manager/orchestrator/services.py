@@ -143,7 +143,7 @@ def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: Pl
             # An earlier step on this node may be what the next one waits for.
             whole.update([service_id] if _is_at_gate(service) else [])
             continue
-        if context.is_updating or slot.outdated or _is_at_gate(service):
+        if context.is_updating or slot.outdated or _is_at_gate(service) or context.budget.is_set:
             # The update may have to replace what the node has lost, and may be waiting for its delay.
             # Tasks from before an update may be outdated because of a label that is only required since.
             whole.add(service_id)
@@ -185,6 +185,7 @@ def _plan_replicated(s: PlanContext, plan: Plan) -> Iterator[None]:
         plan_slot(s, slot, plan)
         yield
     yield from plan_rollout(s, list(kept.values()), plan)
+    s.budget.report(plan)
 
 
 def _superfluous(

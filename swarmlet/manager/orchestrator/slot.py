@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.manager.orchestrator import exclusive_resources, restart
+from swarmlet.manager.orchestrator import budget, exclusive_resources, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until
@@ -50,11 +50,23 @@ def plan_slot(s: PlanContext, slot: SlotTasks, plan: Plan) -> None:
     new, old = pair_of(s, slot)
     if old is not None and not keeps_old_task(s, old, new, plan):
         old = None
-    plan.edits.extend(retire(s, task) for task in desired if task is not new and task is not old)
-    if not s.is_healthy(new):
+    for task in [task for task in desired if task is not new and task is not old]:
+        if s.budget.allows(task):
+            plan.edits.append(retire(s, task))
+        elif old is None:
+            old = task
+    if old is not None and _has_to_make_room(s, new, old):
+        plan.edits.append(retire(s, new))
+    elif not s.is_healthy(new):
         _follow(s, new, old, slot, plan)
     elif new.desired_state == pb.TASK_STATE_READY:
         _start_when_due(s, new, old, slot, plan)
+
+
+def _has_to_make_room(s: PlanContext, new: pb.Task, old: pb.Task) -> bool:
+    """Whether a task that waits for the old one to stop gives its node up for a missing replica."""
+    is_apart = new.takes_place_of == old.id and new.node_id != old.node_id
+    return is_apart and not s.starts_first and not s.budget.allows_preparing(old)
 
 
 def _start_when_due(
@@ -144,7 +156,11 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
         # It failed while it was being prepared: the rest of its delay keeps the slot from restarting at once.
         plan.requeue_at(time_of(ended.start_after))
         return
-    if not restart.may_follow(ended, slot.tasks):
+    may_follow = restart.may_follow(ended, slot.tasks)
+    stop_old = not (may_follow and may_be_joined(s, ended, slot))
+    if stop_old and not s.budget.allows(ended):
+        return
+    if not may_follow:
         plan.edits.append(retire(s, ended))
         return
     if is_due:
@@ -163,7 +179,7 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
             start_after=start_after if start_after > s.now else None,
             restarts=restarts,
             keep_revision=keep_revision,
-            stop_old=not may_be_joined(s, ended, slot),
+            stop_old=stop_old,
             waits_for=ended.takes_place_of if beside is not None else "",
         )
     )
@@ -171,9 +187,12 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
 
 @edit
 def retire(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
-    """Takes a task out of its slot. One on a node that is down may return: see `manager.returning_tasks`."""
+    """Takes a task out of its slot, unless its budget keeps it.
+
+    One on a node that is down may return: see `manager.returning_tasks`.
+    """
     task = tx.get(pb.Task, planned.id)
-    if task is None or task.desired_state >= pb.TASK_STATE_SHUTDOWN:
+    if task is None or task.desired_state >= pb.TASK_STATE_SHUTDOWN or not budget.spend(tx, task, s.now):
         return
     node = s.node(task.node_id)
     is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
@@ -223,6 +242,9 @@ def replace(
             return
         if stop_old:
             retire(s, current)(tx)
+            if is_desired_up(tx.get(pb.Task, old.id) or current):
+                # Its budget keeps it.
+                return
     elif not slot_is_free(tx, old.service_id, old.slot, old.node_id):
         return
     known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))
@@ -242,7 +264,9 @@ def replace(
         run=current.job_iteration.index if current.HasField("job_iteration") else None,
         now=s.now,
     )
-    task.takes_place_of = waits_for
+    # If a budget has kept the task that `old` was waiting for, the new one waits for it too.
+    is_still_up = any(each.id == current.takes_place_of and is_desired_up(each) for each in slot)
+    task.takes_place_of = waits_for or (current.takes_place_of if is_still_up else "")
     tx.create(task)
 
 

@@ -4,7 +4,7 @@ One task after the other gets a successor in its slot, which the scheduler place
 other, and which takes over once it runs. A task is moved only if it helps: in the first
 placement preference that tells the two nodes apart (else by node), the service must have at
 least two tasks more on the old side. Nothing is moved while a service is updated or not all
-of it runs.
+of it runs. A replica whose hostname names its slot stops before its successor starts.
 
 Keys are service ids, and "all" for the services of a cluster that is rebalanced automatically.
 """
@@ -18,6 +18,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
+from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
@@ -25,6 +26,7 @@ from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeSet
 from swarmlet.rules.constraints import node_fact
 from swarmlet.rules.departure import takes_tasks
+from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -83,6 +85,10 @@ class Rebalancer:
         last_move = max((time_of(task.running_since) for task in tasks if task.moves_from), default=None)
         is_soon = last_move is not None and now - PAUSE < last_move <= now
         if is_soon or view.tasks.count("moving", True) >= MOVES_MAX:
+            return Plan(requeue=now + PAUSE)
+        budget = Budget(view, service, now)
+        if budget.is_set and len(budget.missing_besides([])) >= max(budget.limit, 1):
+            # The orchestrator would keep the old task, and the move would run out of time.
             return Plan(requeue=now + PAUSE)
         return Plan(gradual=self._move_one(view, service, tasks, now))
 
@@ -165,6 +171,7 @@ def _move(tx: Transaction, planned: pb.Task, now: datetime) -> None:
         return
     successor = new_task(tx, service, slot=task.slot, has_to_wait=True, now=now)
     successor.moves_from = task.id
+    successor.takes_place_of = task.id if has_slot_hostname(task.spec) else ""
     tx.create(successor)
 
 

@@ -26,6 +26,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
+from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.rules.convergence.slot_tasks import (
     Key,
@@ -190,6 +191,8 @@ class Convergence:
         self._up_since: dict[str, float] = {}
         self._seen_starting: set[str] = set()
         self._given_up_since: float | None = None
+        self._awaited = ""
+        self._stalled_since: float | None = None
         self._courses: dict[Key, _SlotHistory] = {}
         self._has_rolled = False
         self._step = ""
@@ -522,12 +525,24 @@ class Convergence:
         pairs = [(slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble]
         status.troubles = together(pairs)
         courses = [self._courses[key] for key in status.slots]
-        since = min((c.troubled_since for c in courses if c.troubled_since is not None), default=None)
+        wait = status.service.budget_wait
+        if not wait.is_stalled:
+            if wait.reason != self._awaited:
+                # In a group, the progress is that of other services.
+                self._awaited, self._progress_at = wait.reason, now
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = now
+        troubled = (self._stalled_since, *(course.troubled_since for course in courses))
+        since = min((at for at in troubled if at is not None), default=None)
         if since is None and self._lacks_tasks(status):
             since = self._progress_at
         if since is None or now - max(since, self._progress_at) < self._timeout.seconds:
             return
         slow = [(s.name, s.trouble or state_of(s.task)) for s in status.slots.values() if not s.is_settled]
+        if wait.reason:
+            # A task that is only prepared has no fault of its own.
+            slow = [*pairs, (f"service {self.name}", describe_wait(wait))]
         reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
         can_go_back = self._is_changed and status.service.HasField("previous_spec")
         raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)

@@ -40,7 +40,8 @@ services:
       restart_policy: {condition: on-failure, max_attempts: 3}
       resources: {limits: {cpus: "0.5", memory: 128M}, reservations: {memory: 64M}}
       placement: {constraints: [node.role == worker], preferences: [{spread: node.labels.zone}]}
-    x-swarmlet: {restart_max_delay: 1m, follow_image: 5m, update_canary: 2, update_canary_wait: 1m}
+    x-swarmlet: {restart_max_delay: 1m, follow_image: 5m, update_canary: 2, update_canary_wait: 1m,
+      max_unavailable: 0, max_unavailable_group: front}
     pre_start: [{command: migrate --all, environment: {A: b}}, {image: tools, user: root, entrypoint: []}]
   backup:
     image: backup

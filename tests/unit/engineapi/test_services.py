@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.engineapi import tasks
 from swarmlet.engineapi.preserve_fields import preserve_fields
 from swarmlet.registry import pinning
 from swarmlet.registry.distribution import Credentials
 from swarmlet.registry.pinning import PinnedImage
-from tests.builders import a_job, a_network, a_node, a_service, a_task
+from tests.builders import a_cluster, a_job, a_network, a_node, a_service, a_task
 from tests.unit.engineapi.api import Api, an_api
 
 DIGEST = f"sha256:{'a' * 64}"
@@ -248,6 +249,21 @@ async def test_scaling_with_an_older_client_keeps_the_part_of_a_volume_that_is_m
 
         assert stored(api).spec.mode.replicated.replicas == 2
         assert [*stored(api).spec.task_template.container_spec.mounts] == [mount]
+
+
+async def test_an_update_by_dockers_client_keeps_a_disruption_budget() -> None:
+    budget = pb.DisruptionBudget(max_unavailable=0, group="etcd")
+    async with an_api(
+        a_cluster(feature_level=FEATURE_LEVEL), a_service("web", disruption_budget=budget)
+    ) as api:
+        found = await api.get("/v1.41/services/web")
+        spec = {key: value for key, value in found["Spec"].items() if key != "DisruptionBudget"}
+        spec["Mode"]["Replicated"]["Replicas"] = 2
+
+        await api.post("/v1.41/services/web/update", spec, version=str(found["Version"]["Index"]))
+
+        assert stored(api).spec.mode.replicated.replicas == 2
+        assert stored(api).spec.disruption_budget == budget
 
 
 def test_a_client_that_knows_a_key_and_leaves_it_out_wants_it_gone() -> None:

@@ -85,6 +85,9 @@ _TYPES: Mapping[str, Flag] = {
     "string": Flag("string", str),
     "env": Flag("list", parse_env),
     "uint": Flag("uint", parse_uint),
+    "limit": Flag(
+        "uint", lambda text: text if text == "off" else parse_uint(text), 'a whole number or "off"'
+    ),
     "int": Flag("int", parse_int),
     "int32": Flag("int", parse_int32),
     "decimal": Flag("decimal", parse_cpus, "a number of processors such as 0.5 or 2"),
@@ -189,6 +192,13 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
     ("--log-driver", "string", "Logging driver for service"),
     ("--max-concurrent", "uint", "Number of job tasks to run concurrently (default equal to --replicas)"),
     ("--memory-swap", "swap", "Swap in addition to the memory limit (-1 for unlimited)"),
+    (
+        "--max-unavailable",
+        "limit",
+        'Stop no replica for an update, drain or reboot if more than this many would be missing ("off" for '
+        "no limit)",
+    ),
+    ("--max-unavailable-group", "string", "Count --max-unavailable over all services of this group"),
     ("--memory-swappiness", "int", "Tune memory swappiness (0-100), -1 to reset to default"),
     ("--oom-score-adj", "int", "Tune host's OOM preferences (-1000 to 1000)"),
     ("--replicas", "uint", "Number of tasks"),

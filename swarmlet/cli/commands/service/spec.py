@@ -97,6 +97,7 @@ def build_spec(given: Given, image: str, args: Sequence[str]) -> pb.ServiceSpec:
         spec.endpoint_spec.ports.extend(ports)
     spec.endpoint_spec.routes.extend(given["route"])
     set_rollouts(spec, given)
+    set_budget(spec, given)
     set_given(spec, given, SERVICE)
     set_backup(spec, given)
     task = spec.task_template
@@ -289,6 +290,18 @@ def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
         if not spec.pre_start.steps:
             spec.ClearField("pre_start")
     set_given(spec.pre_start, given, {"pre_start_timeout": "timeout_ns"})
+
+
+def set_budget(spec: pb.ServiceSpec, given: Given) -> None:
+    """Applies --max-unavailable and its group. Raises CliError for a group without a limit."""
+    if given["max_unavailable"] == "off":
+        spec.ClearField("disruption_budget")
+    else:
+        set_given(spec.disruption_budget, given, {"max_unavailable": "max_unavailable"})
+    if spec.HasField("disruption_budget"):
+        set_given(spec.disruption_budget, given, {"max_unavailable_group": "group"})
+    elif given["max_unavailable_group"]:
+        raise CliError("--max-unavailable-group needs --max-unavailable: how many replicas may be missing")
 
 
 def set_backup(spec: pb.ServiceSpec, given: Given) -> None:

@@ -25,6 +25,7 @@ from swarmlet.cli.commands.service.spec import (
     key_values,
     set_autoscale,
     set_backup,
+    set_budget,
     set_health,
     set_log_driver,
     set_resources,
@@ -63,6 +64,7 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     _update_networks(task, given)
     _update_mode(spec.mode, given)
     set_rollouts(spec, given)
+    set_budget(spec, given)
     set_given(spec, given, SERVICE)
     set_backup(spec, given)
     set_given(spec.endpoint_spec, given, {"endpoint_mode": "mode"})

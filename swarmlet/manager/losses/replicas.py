@@ -1,0 +1,100 @@
+"""How many replicas an update or a drain leaves, and whether a disruption budget will hold a drain up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_running
+from swarmlet.manager.losses.outcome import LossTrial, Outcome
+from swarmlet.manager.orchestrator.budget import Budget, until
+from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
+from swarmlet.rules.budget import describe_wait
+from swarmlet.rules.revision import Revision
+from swarmlet.stack.tasks import slot_of
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.volumes import ignores_claims
+
+
+def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
+    """Says how many replicas keep running, if each has data of its own and no budget protects them."""
+    spec, former = outcome.spec, outcome.former
+    replicas = spec.mode.replicated.replicas
+    if former is None or former.spec.name != spec.name or outcome.is_removed or replicas < 2:
+        return
+    if spec.HasField("disruption_budget") or ignores_claims(spec.task_template.placement):
+        return
+    if outcome.left_out or not _have_own_data(outcome):
+        return
+    running = [each.task for each in outcome.slots if is_running(each.task)]
+    revision = Revision(pb.Service(spec=spec), trial.view.nodes.get)
+    if spec.name in trial.change.specs:
+        config = spec.rollback_config if trial.change.request.is_rollback else spec.update_config
+        is_given = spec.HasField("rollback_config" if trial.change.request.is_rollback else "update_config")
+        at_once = (config.parallelism or replicas) if is_given else 1
+        stopping, when = min(at_once, sum(map(revision.is_outdated, running))), "during this update"
+    else:
+        stopping, when = sum(slot_of(task) in outcome.ended for task in running), "after this"
+    if stopping:
+        remaining = max(min(len(running), replicas) - stopping, 0)
+        yield pb.Loss(
+            kind=pb.LOSS_KIND_FEWER_REPLICAS,
+            service=spec.name,
+            text=f"{remaining} of the {replicas} replicas of service {spec.name} will run {when}, "
+            "and each has data of its own",
+            remedy="if they need a quorum, --max-unavailable (max_unavailable below x-swarmlet) limits how "
+            "many may be missing",
+        )
+
+
+def _have_own_data(outcome: Outcome) -> bool:
+    """Whether at least two slots each have a volume or path that no other slot has."""
+    places = [{(data.name, data.node_id) for data in slot.data} for slot in outcome.slots]
+    common = set.intersection(*places) if places else set()
+    return sum(bool(each - common) for each in places) >= 2
+
+
+class HeldDrains:
+    """The replicas that have to leave changed nodes, and their budgets. Reads the state when it is made."""
+
+    def __init__(self, view: Tables, nodes: dict[str, pb.Node], now: datetime) -> None:
+        """`nodes` are the changed ones, as they would be."""
+        leaving = [
+            task
+            for node_id in nodes
+            for task in view.tasks.find("node", node_id)
+            if is_running(task) and not task.one_off and node_fit_of(task, nodes.get) is not NodeFit.FITS
+        ]
+        services = filter(None, map(view.services.get, dict.fromkeys(task.service_id for task in leaving)))
+        self._drains = []
+        for service in services:
+            if (budget := Budget(view, service, now)).is_set:
+                members = {each.id for each in budget.members}
+                tasks = [task for task in leaving if task.service_id in members]
+                missing = budget.missing_besides({slot_key(task) for task in tasks})
+                self._drains.append((service, budget, tasks, missing))
+
+    def losses(self, trial: LossTrial) -> Iterator[pb.Loss]:
+        """Yields one for each service that cannot leave now. Call it after the trial has run."""
+        unplaced = {
+            (outcome.former.id, slot)
+            for outcome in trial.outcomes
+            for slot in outcome.ended
+            if outcome.former is not None
+            and (trial.successor(outcome, slot) or pb.Task()).status.state != pb.TASK_STATE_ASSIGNED
+        }
+        for service, budget, tasks, missing in self._drains:
+            # They leave in turn. But those that cannot run elsewhere stay missing when the next one leaves.
+            staying_away = sum((task.service_id, slot_of(task)) in unplaced for task in tasks)
+            needed = len(missing) + min(len(tasks), staying_away + 1)
+            if needed <= budget.limit:
+                continue
+            host = trial.change.view.hostname(tasks[0].node_id)
+            if needed - len(missing) > budget.limit:
+                names = ", ".join(sorted(task.name for task in tasks))
+                text = f"service {service.spec.name} keeps running on {host}, which has {names}"
+            else:
+                text = f"service {service.spec.name} keeps running on {host}{until(missing)}"
+            wait = pb.BudgetWait(reason=f"{text}, as {budget.describe_limit()}", remedy=budget.remedy(needed))
+            yield pb.Loss(kind=pb.LOSS_KIND_BUDGET, service=service.spec.name, text=describe_wait(wait))

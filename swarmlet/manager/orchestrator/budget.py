@@ -1,0 +1,224 @@
+"""The disruption budget (`--max-unavailable`): the one place that allows a planned stop of a running replica.
+
+A replica is missing unless a task of its slot has run for the monitor time. A running task is stopped only
+if fewer replicas than the limit are missing besides its own. One that does not run may always be replaced.
+Services of one group count each other's replicas. Kubernetes' PodDisruptionBudget is the model, but that
+does not cover updates, and has no monitor time.
+
+Everything is read from the tasks, so a new leader continues where the old one stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.taskstate import is_desired, is_running, is_terminal
+from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, is_over, time_of
+from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.rules.budget import budget_group
+from swarmlet.rules.departure import REPORT_DELAY
+from swarmlet.store.tables import SlotKey, Tables, slot_key
+from swarmlet.store.transaction import Transaction
+from swarmlet.util.plurals import counted
+from swarmlet.util.quantities import format_duration
+
+POLL_INTERVAL = timedelta(seconds=1)
+"""How often a service that waits is planned again. It may wait for a node, or for another service."""
+_NAMES_MAX = 3
+
+
+class Missing(NamedTuple):
+    """A replica that does not count."""
+
+    awaited: str
+    """What has to happen, such as "etcd.1 is back"."""
+    is_stalled: bool = False
+    """Whether it has failed or has no node, so that this may never happen."""
+    is_running: bool = False
+    needs_room: bool = False
+    """Whether the scheduler has found no node for it."""
+
+
+class Budget:
+    """The budget of one service in one plan. Without `--max-unavailable` it allows everything."""
+
+    def __init__(self, view: Tables, service: pb.Service, now: datetime) -> None:
+        self._view = view
+        self._service = service
+        self._now = now
+        self._wait: pb.BudgetWait | None = None
+        self.is_set = service.spec.HasField("disruption_budget")
+        self.limit = service.spec.disruption_budget.max_unavailable
+
+    def allows(self, task: pb.Task) -> bool:
+        """Whether the task may be stopped now. The first refusal is kept for `report`."""
+        wait = self._why_wait(task)
+        if self._wait is None:
+            self._wait = wait
+        return wait is None
+
+    def allows_preparing(self, task: pb.Task) -> bool:
+        """Whether a successor may be prepared that starts only after the task has stopped.
+
+        It could take the room that a missing replica needs, and then each would wait for the other.
+        """
+        is_room_short = self.is_set and any(
+            each.needs_room for each in self.missing_besides([slot_key(task)])
+        )
+        return not is_room_short or self.allows(task)
+
+    def report(self, plan: Plan) -> None:
+        """Stores in the service what it waits for. Call it after all of its slots were planned."""
+        if self._wait is not None:
+            plan.requeue_at(self._now + POLL_INTERVAL)
+        if self._service.budget_wait != (self._wait or pb.BudgetWait()):
+            plan.edits.append(_set_wait(self._service.id, self._wait))
+
+    def missing_besides(self, slots: Collection[SlotKey]) -> list[Missing]:
+        """The missing replicas of the service or its group, apart from those of these slots."""
+        return [missing for key, missing in self._missing if key not in slots]
+
+    @cached_property
+    def members(self) -> list[pb.Service]:
+        """The services that share the budget, among them this one."""
+        group = budget_group(self._service.spec)
+        sharing = self._view.services.find("budget_group", group) if group else ()
+        others = (each for each in sharing if each.id != self._service.id)
+        return sorted((self._service, *others), key=lambda each: each.spec.name)
+
+    def describe_limit(self) -> str:
+        """Returns a text like "at most 1 replica of group etcd may be missing"."""
+        group = self._service.spec.disruption_budget.group
+        most = f"at most {counted(self.limit, 'replica')}" if self.limit else "no replica"
+        return f"{most}{f' of group {group}' if group else ''} may be missing"
+
+    def remedy(self, limit: int) -> str:
+        """Returns the command that raises the limit."""
+        return f"swarmlet service update --detach --max-unavailable {limit} {self._service.spec.name}"
+
+    def _why_wait(self, task: pb.Task) -> pb.BudgetWait | None:
+        if not self.is_set or not is_running(task) or _is_lost(self._view, task):
+            return None
+        others = self.missing_besides([slot_key(task)])
+        if len(others) < self.limit:
+            return None
+        successors = [each for each in self._view.tasks.find("slot", slot_key(task)) if each.id != task.id]
+        own = self._why_missing("its successor", successors, _monitor_ns(self._service))
+        if own is None:
+            return None
+        if own.is_running:
+            awaited = [own]
+        elif self.limit:
+            awaited = sorted(others, key=lambda each: each.is_stalled)[: len(others) - self.limit + 1]
+        else:
+            awaited = []
+        return pb.BudgetWait(
+            reason=f"{task.name} keeps running{until(awaited)}, as {self.describe_limit()}",
+            remedy=self.remedy(len(others) + 1),
+            is_stalled=not awaited or any(each.is_stalled for each in awaited),
+        )
+
+    @cached_property
+    def _missing(self) -> list[tuple[SlotKey | None, Missing]]:
+        found: list[tuple[SlotKey | None, Missing]] = []
+        for service in self.members:
+            name, monitor_ns = service.spec.name, _monitor_ns(service)
+            slots: dict[int, list[pb.Task]] = {}
+            for task in self._view.tasks.find("service", service.id):
+                if task.desired_state != pb.TASK_STATE_REMOVE:
+                    slots.setdefault(task.slot, []).append(task)
+            for number, tasks in sorted(slots.items()):
+                if (missing := self._why_missing(f"{name}.{number}", tasks, monitor_ns)) is not None:
+                    found.append((slot_key(tasks[0]), missing))
+            unfilled = service.spec.mode.replicated.replicas - len(slots)
+            found += [(None, Missing(f"the new replicas of {name} run"))] * unfilled
+        return found
+
+    def _why_missing(self, name: str, tasks: Sequence[pb.Task], monitor_ns: int) -> Missing | None:
+        """Returns None if one of a slot's tasks counts."""
+        monitor = nanoseconds(monitor_ns)
+        running = [task for task in tasks if is_running(task) and self._is_confirmed(task)]
+        if any(is_over(time_of(task.running_since) + monitor, monitor, self._now) for task in running):
+            return None
+        if running:
+            return Missing(f"{name} has run for {format_duration(monitor_ns)}", _has_failed(tasks), True)
+        desired = list(filter(is_desired, tasks))
+        needs_room = any(task.status.state < pb.TASK_STATE_ASSIGNED and task.status.err for task in desired)
+        is_stalled = needs_room or not desired or _has_failed(tasks)
+        return Missing(f"{name} is back", is_stalled, needs_room=needs_room)
+
+    def _is_confirmed(self, task: pb.Task) -> bool:
+        """Whether the task's stored state can be believed. After a reboot, it still says Running."""
+        node = self._view.nodes.get(task.node_id)
+        if node is None or node.status.state != pb.NODE_STATE_READY:
+            return False
+        return is_over(time_of(node.status.reports_due_at), REPORT_DELAY, self._now)
+
+
+def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
+    """Whether this transaction may stop the task. If so, no other can rely on the same count.
+
+    The transaction writes all services that share the budget. Of two that have counted the same replicas,
+    even on two leaders, the store therefore refuses the second, which then counts again.
+    """
+    service = tx.get(pb.Service, task.service_id)
+    if service is None or not service.spec.HasField("disruption_budget"):
+        return True
+    if not is_running(task) or _is_lost(tx.view, task):
+        return True
+    budget = Budget(tx.view, service, now)
+    # The count is of the state before this transaction, so it is good for one stop. The change of the
+    # services has them planned again.
+    is_spent = any(
+        tx.get(pb.Service, each.id) is not tx.view.services.get(each.id) for each in budget.members
+    )
+    if is_spent or not budget.allows(task):
+        return False
+    for member in budget.members:
+        tx.update(member)
+    return True
+
+
+def until(awaited: Iterable[Missing]) -> str:
+    """Returns a text like " until etcd.1 is back"; empty if nothing is awaited."""
+    texts = list(dict.fromkeys(each.awaited for each in awaited))
+    if len(texts) > _NAMES_MAX:
+        texts[_NAMES_MAX - 1 :] = [f"{len(texts) - _NAMES_MAX + 1} more are back"]
+    return f" until {' and '.join(texts)}" if texts else ""
+
+
+def _monitor_ns(service: pb.Service) -> int:
+    """How long a task of the service has to run.
+
+    A rollback does not shorten that, or a task of the failed release could count until its next crash.
+    """
+    configs = [service.spec.update_config]
+    if service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
+        configs += [service.spec.rollback_config, service.previous_spec.update_config]
+    return max(each.monitor_ns if each.HasField("monitor_ns") else UPDATE_MONITOR_NS for each in configs)
+
+
+def _is_lost(view: Tables, task: pb.Task) -> bool:
+    node = view.nodes.get(task.node_id)
+    return node is None or node.status.state == pb.NODE_STATE_DOWN
+
+
+def _has_failed(tasks: Sequence[pb.Task]) -> bool:
+    """Whether the slot's last task to end has ended by itself, and no other revision has followed it."""
+    ended = max((task for task in tasks if is_terminal(task.status.state)), key=age_order, default=None)
+    return ended is not None and ended_by_itself(ended) and ended.spec == max(tasks, key=age_order).spec
+
+
+@edit
+def _set_wait(tx: Transaction, service_id: str, wait: pb.BudgetWait | None) -> None:
+    if (service := tx.get(pb.Service, service_id)) is not None:
+        with tx.edit(service) as changed:
+            changed.ClearField("budget_wait")
+            if wait is not None:
+                changed.budget_wait.CopyFrom(wait)

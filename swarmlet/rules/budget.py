@@ -1,0 +1,22 @@
+"""Which services share a disruption budget, and how a wait for one is shown.
+
+`manager.orchestrator.budget` decides what a budget allows.
+"""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+
+
+def budget_group(spec: pb.ServiceSpec) -> tuple[str, str] | None:
+    """Returns the stack and the name of the service's group, if it has one.
+
+    Two stacks of one file, such as staging and production, must not wait for each other.
+    """
+    group = spec.disruption_budget.group
+    return (spec.labels.get(STACK_LABEL, ""), group) if group else None
+
+
+def describe_wait(wait: pb.BudgetWait) -> str:
+    return f"{wait.reason}. To go on anyway: {wait.remedy}"
