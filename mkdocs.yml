@@ -40,6 +40,7 @@ nav:
           - how-to/secrets.md
           - how-to/jobs.md
           - how-to/placement.md
+          - how-to/clustered.md
       - Update:
           - how-to/health-checks.md
           - how-to/deployments.md
