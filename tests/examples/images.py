@@ -146,6 +146,12 @@ def postgres_on_debian(dockerfile):
     return Image(_debian("postgres", ["postgresql-17", *packages], script, {}), changes)
 
 
+def etcd_on_debian(dockerfile):
+    """It has the packages that the Dockerfile installs already, and NATS as a second clustered program."""
+    packages = re.search(r"--no-install-recommends ([\w -]+)", dockerfile.read_text())[1].split()
+    return Image(_debian("etcd", [*packages, "nats-server"], "", {}), [_PATH])
+
+
 def _write_root(file, files, texts):
     """Writes busybox, the files by their names in the image, the libraries that they need, and the texts."""
     sources = [Path(source) for source in files.values()]
