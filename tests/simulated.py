@@ -280,6 +280,12 @@ class SimulatedController:
         task = self._runtime.task(self._spec.id)
         return task is None or task.exit_code is None
 
+    async def disk_fault(self) -> str:
+        return ""
+
+    def wait_reason(self) -> str:
+        return ""
+
     def container_status(self) -> pb.ContainerStatus | None:
         task = self._runtime.task(self._spec.id)
         if task is None:

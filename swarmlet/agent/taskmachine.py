@@ -6,14 +6,17 @@ states only move forward, and so does the desired one.
 
 RUNNING means that the task serves: it runs, is healthy, and has accepted a connection at each of its routed
 ports. Rollouts, balancers, routers and commands rely on that state alone.
+
+Some waits have no limit, because giving up could run a task twice. Each wait that lasts therefore puts its
+reason into the task's status.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from copy import deepcopy
 from datetime import datetime
 
@@ -32,6 +35,9 @@ from swarmlet.util.task_set import cancel, first_of
 
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 5.0
+WAIT_REPORT_SECONDS = 5.0
+"""How long a wait lasts before its reason is reported: each report is a write on all managers."""
+WAIT_POLL_SECONDS = 1.0
 OUTPUT_LINES = 20
 OUTPUT_LENGTH_MAX = 2_000
 OUTPUT_SECONDS = 5.0
@@ -59,6 +65,7 @@ class TaskMachine:
         stopping: Callable[[TaskMachine], Sequence[TaskMachine]],
         running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
         has_session: asyncio.Event,
+        hostname: str,
     ) -> None:
         """`make_controller` is passed the callback for progress; `changed` is called after every new status.
 
@@ -76,6 +83,7 @@ class TaskMachine:
         self._has_run = False
         self._output = ""
         self._last_return = Timestamp()
+        self._wait_reason: Callable[[], str] = str
         self.controller = make_controller(self._progress)
         self._network = network
         self._now = now
@@ -83,6 +91,7 @@ class TaskMachine:
         self._stopping = stopping
         self._running = running
         self._has_session = has_session
+        self._hostname = hostname
         self._desired_changed = asyncio.Event()
         self._status_changed = asyncio.Event()
         self._is_still = asyncio.Event()
@@ -145,9 +154,9 @@ class TaskMachine:
         if not self.has_ended:
             await self._shut_down()
         await self._network.withdraw(self.task.id)
-        await retry_until_done("release the resources of", self.task.id, self.controller.release)
+        await self._retry("release the resources of", self.controller.release)
         # A container that ended by itself may have been started again by hand.
-        await retry_until_done("confirm the end of", self.task.id, self.controller.terminate)
+        await self._retry("confirm the end of", self.controller.terminate)
         self._is_still.set()
 
     async def remove(self) -> None:
@@ -160,24 +169,44 @@ class TaskMachine:
     async def _live(self) -> None:
         try:
             await self._advance_to_running()
-        except TaskRejected as error:
-            self._end(pb.TASK_STATE_REJECTED, str(error))
-        except TaskFailed as error:
-            await self._keep_output()
-            self._end(pb.TASK_STATE_FAILED, str(error), error)
+        except (TaskRejected, TaskFailed) as error:
+            await self._fail(error)
         except Exception as error:
             log.exception("runtime failed", task=self.task.id)
             self._end(pb.TASK_STATE_FAILED, f"runtime failed: {error!r}")
 
+    async def _fail(self, error: TaskRejected | TaskFailed) -> None:
+        """Ends the task. If it could not start on a disk that cannot be written, the node is to blame.
+
+        A program that has run stays responsible for its end: it may be what has filled the disk, and an
+        update must not carry it to every node.
+        """
+        message = str(error)
+        if fault := await self.controller.disk_fault():
+            cause = f"the engine's disk on {self._hostname} is {fault}"
+            has_exited = isinstance(error, TaskFailed) and error.exit_code is not None
+            if self._has_run or has_exited:
+                message = f"{message}; {cause}"
+            else:
+                log.info("a task cannot start on this disk", task=self.task.id, error=message)
+                error, message = TaskInterrupted(cause), cause
+        if isinstance(error, TaskRejected):
+            self._end(pb.TASK_STATE_REJECTED, message)
+        else:
+            await self._keep_output()
+            self._end(pb.TASK_STATE_FAILED, message, error)
+
     async def _advance_to_running(self) -> None:
         self._enter(pb.TASK_STATE_ACCEPTED, "accepted")
         self._enter(pb.TASK_STATE_PREPARING, "preparing")
-        await self.controller.prepare()
+        with self._explaining(self.controller.wait_reason):
+            await self.controller.prepare()
         self._enter(pb.TASK_STATE_READY, "prepared")
         while self.desired < pb.TASK_STATE_RUNNING:
             await self._desired_changed.wait()
         if self.task.one_off == pb.ONE_OFF_RUN:
-            await self._has_client.wait()
+            with self._explaining(lambda: "waits for its client to connect"):
+                await self._has_client.wait()
         if self.status.state < pb.TASK_STATE_RUNNING:
             # An adopted task may not have started yet, and this server may be a copy of the node's.
             await self._has_session.wait()
@@ -186,13 +215,23 @@ class TaskMachine:
             # The order to stop has ended one of these waits, and is about to cancel this.
             await asyncio.Future()
         self._enter(pb.TASK_STATE_STARTING, "starting")
-        async with self._running(self.task, self.controller):
+        async with AsyncExitStack() as running:
+            with self._explaining(self._why_not_started):
+                await running.enter_async_context(self._running(self.task, self.controller))
             self._has_run = True
             if self.status.state == pb.TASK_STATE_RUNNING:
                 await self._serve_adopted()
             elif await self._opens_ports():
                 await self._serve()
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
+
+    def _why_not_started(self) -> str:
+        is_router = self.task.endpoint.spec.is_router
+        return self.controller.wait_reason() or ("waits for its routes to be loaded" if is_router else "")
+
+    def _why_closed(self) -> str:
+        closed = self.status.closed_ports
+        return f"waits for its routed ports: {describe_closed(closed)}" if closed.ports else ""
 
     async def _serve(self) -> None:
         self._enter(pb.TASK_STATE_RUNNING, "started", await self._expose())
@@ -224,7 +263,8 @@ class TaskMachine:
         """Waits for the routed ports to open. Returns True, or raises PortsClosed."""
         seconds = routed_ports.timeout_of(self.task)
         try:
-            await asyncio.wait_for(self._until_ports_open(), seconds)
+            with self._explaining(self._why_closed):
+                await asyncio.wait_for(self._until_ports_open(), seconds)
         except TimeoutError:
             closed = self.status.closed_ports
             reason = describe_closed(closed) if closed.ports else "its routed ports are closed"
@@ -250,7 +290,13 @@ class TaskMachine:
         """
         while stopping := self._stopping(self):
             self._progress(f"waiting for the end of task {stopping[0].task.id}")
-            await stopping[0]._is_still.wait()
+            with self._explaining(stopping[0]._why_awaited):
+                await stopping[0]._is_still.wait()
+
+    def _why_awaited(self) -> str:
+        """The reason for the wait of a task that follows this one."""
+        own = self._wait_reason()
+        return f"waits for the end of task {self.task.id}" + (f", which {own}" if own else "")
 
     async def _expose(self) -> Sequence[pb.EndpointAddress]:
         try:
@@ -271,12 +317,54 @@ class TaskMachine:
 
     async def _stop(self) -> None:
         try:
-            await self.controller.shutdown()
+            with self._explaining(self.controller.wait_reason):
+                await self.controller.shutdown()
         except Exception as error:
             log.warning("task did not stop as told, killing it", task=self.task.id, error=str(error))
-            await retry_until_done("kill", self.task.id, self.controller.terminate)
+            await self._retry("kill", self.controller.terminate)
+
+    async def _retry(self, what: str, act: Callable[[], Awaitable[None]]) -> None:
+        """Like `retry_until_done`, with the last error as the reason for the wait."""
+        failure = ""
+
+        async def attempt() -> None:
+            nonlocal failure
+            try:
+                await act()
+            except Exception as error:
+                failure = f"waits for its node to {what} it: {error}"
+                raise
+
+        with self._explaining(lambda: failure or self.controller.wait_reason()):
+            await retry_until_done(what, self.task.id, attempt)
 
     # ---- reporting
+
+    @contextmanager
+    def _explaining(self, reason: Callable[[], str]) -> Iterator[None]:
+        """Keeps `reason` in the task's status, from when the block has lasted some seconds until its end."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def report() -> None:
+            nonlocal timer
+            timer = loop.call_later(WAIT_POLL_SECONDS, report)
+            self._report_wait(reason())
+
+        timer = loop.call_later(WAIT_REPORT_SECONDS, report)
+        self._wait_reason = reason
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._wait_reason = str
+            self._report_wait("")
+
+    def _report_wait(self, reason: str) -> None:
+        if reason != self.status.wait_reason and not self.has_ended:
+            status = deepcopy(self.status)
+            status.wait_reason = reason
+            self._publish(status)
 
     async def _keep_output(self) -> None:
         """Reads the last lines of a pre_start step for its final status, as far as its log driver allows."""

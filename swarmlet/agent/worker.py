@@ -222,6 +222,7 @@ class Worker:
             stopping=self._stopping,
             running=self.routers.running,
             has_session=self.has_had_session,
+            hostname=self._description.hostname,
         )
         was_started = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING
         is_here = task.id in self._leftovers

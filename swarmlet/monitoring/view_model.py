@@ -19,6 +19,7 @@ from swarmlet.monitoring.problems.broken_paths import path_problems
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
 from swarmlet.monitoring.problems.consensus import consensus_problems
 from swarmlet.monitoring.problems.detection import Health, Problem
+from swarmlet.monitoring.problems.disks import disk_problem
 from swarmlet.monitoring.problems.folding import Holders, claim_holders, folded, with_suspects
 from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.images import image_problems
@@ -206,7 +207,7 @@ class ViewModel:
         names = {node["id"]: node["name"] for node in nodes.values()}
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)
-        disks = filter(None, map(problems.disk_problem, nodes.values()))
+        disks = filter(None, map(disk_problem, nodes.values()))
         certificates = (problems.certificate_problem(row, now) for row in self._rows["certificate"].values())
         return folded(
             [

@@ -28,6 +28,7 @@ from swarmlet.placement.generic import wanted_by
 from swarmlet.placement.node_set import NodeInfo, host_ports
 from swarmlet.rules.constraints import Constraint, parse_constraints
 from swarmlet.rules.departure import describe_departure
+from swarmlet.rules.disks import describe_fault
 from swarmlet.rules.project_files import has_project_files, is_folder, saved_files
 from swarmlet.rules.routes.router import is_router, why_no_routes
 from swarmlet.rules.secret_variables import has_secret_variables
@@ -60,6 +61,8 @@ def _ready(task: pb.Task) -> Check:
         if account.is_ready:
             return ()
         is_up = account.node.status.state == pb.NODE_STATE_READY
+        if is_up and (fault := describe_fault(account.node)):
+            return [fault]
         is_exempt = is_router(task) or task.service_id == BACKUP_SERVICE
         if is_up and is_exempt and not describe_departure(account.node):
             return ()

@@ -44,9 +44,9 @@ def is_shutting_down(node: pb.Node) -> bool:
 
 
 def takes_tasks(node: pb.Node) -> bool:
-    """Whether the node is up and active, and its host is not being shut down."""
+    """Whether the node is up and active, can write to its disk, and its host is not being shut down."""
     is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE and not is_shutting_down(node)
-    return node.status.state == pb.NODE_STATE_READY and is_active
+    return node.status.state == pb.NODE_STATE_READY and is_active and not node.description.disk.fault
 
 
 def restart_grace_seconds(node: pb.Node) -> float:

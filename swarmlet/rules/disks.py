@@ -1,4 +1,4 @@
-"""How full a node's disk is, and the settings of the image cleanup."""
+"""How full a node's disk is, whether it can be written, and the settings of the image cleanup."""
 
 from __future__ import annotations
 
@@ -8,6 +8,16 @@ from swarmlet.api.errors import InvalidArgument
 HIGH_PERCENT = 85
 LOW_PERCENT = 80
 NEARLY_FULL_PERCENT = 90
+FULL, READ_ONLY, FAILING = "full", "read-only", "failing"
+"""The values of `Disk.fault`."""
+
+
+def describe_fault(node: pb.Node) -> str:
+    """Says that a node's disk cannot be written, as in "the node is ..."; empty if it can."""
+    fault = node.description.disk.fault
+    if not fault:
+        return ""
+    return "out of disk space" if fault == FULL else "unable to write to its disk"
 
 
 def used_percent(disk: pb.Disk) -> float:

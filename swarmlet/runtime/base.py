@@ -162,6 +162,12 @@ class TaskController(Protocol):
         May be called beside any other method. A task that has not started yet is alive.
         """
 
+    async def disk_fault(self) -> str:
+        """Checks the disk that the task needs, within seconds. Returns a `Disk.fault`, or an empty text."""
+
+    def wait_reason(self) -> str:
+        """What the call that is being awaited waits for, in words for users; empty if there is none."""
+
     def container_status(self) -> pb.ContainerStatus | None:
         """Id, pid and (once ended) exit code; None before the task exists."""
 

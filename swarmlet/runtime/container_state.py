@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 
 import structlog
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskFailed, TaskResources
+from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
 
 HOST_SHUTDOWN = "stopped when its node was shut down"
@@ -62,6 +65,24 @@ class Controller:
         self._begun = asyncio.Event()
         """Set once the task was started, or its start has failed."""
         self._stopping = asyncio.Event()
+        self._wait_reasons: list[str] = []
+
+    def wait_reason(self) -> str:
+        return self._wait_reasons[-1] if self._wait_reasons else ""
+
+    @contextmanager
+    def _waiting_for(self, what: str) -> Iterator[None]:
+        """Names what the block waits for, unless a block within it names something else."""
+        reason = f"waits for {what}"
+        self._wait_reasons.append(reason)
+        try:
+            yield
+        finally:
+            self._wait_reasons.remove(reason)
+
+    def _waiting_for_exit(self) -> AbstractContextManager[None]:
+        seconds = stop_grace_seconds_of(self._task.spec.container_spec)
+        return self._waiting_for(f"its program to exit, for up to {format_duration(int(seconds * 1e9))}")
 
     async def shutdown(self) -> None:
         raise NotImplementedError
@@ -75,7 +96,8 @@ class Controller:
         raise NotImplementedError
 
     async def _until_healthy(self, life: ContainerState) -> None:
-        await first_of(life.health_known.wait(), life.ended.wait(), self._stopping.wait())
+        with self._waiting_for("its health check to pass"):
+            await first_of(life.health_known.wait(), life.ended.wait(), self._stopping.wait())
         if life.ended.is_set():
             await self._raise_for_end()
         elif self._stopping.is_set():

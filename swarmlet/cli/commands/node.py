@@ -89,6 +89,9 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             echo(f"{copy}. {REMEDY}", err=True)
         for conflict in found.description.port_conflicts:
             echo(f"{found.description.hostname}: {conflict}", err=True)
+        if (disk := found.description.disk).fault and found.status.state == pb.NODE_STATE_READY:
+            fault = f"the engine's disk is {disk.fault} ({disk.write_error})"
+            echo(f"{found.description.hostname} gets no new tasks: {fault}", err=True)
         # "Down" already says that the heartbeats have failed.
         if found.status.message not in ("", "heartbeat failure"):
             state = pretty_word(word_of(pb.NodeState, found.status.state))

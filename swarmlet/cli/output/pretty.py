@@ -400,6 +400,7 @@ def _node(node: pb.Node) -> str:
 def _disk(disk: pb.Disk) -> Iterator[str]:
     if disk.size_bytes:
         note = " (nearly full: gets new tasks last)" if disk.nearly_full else ""
+        note = f" ({disk.fault}: gets no new tasks)" if disk.fault else note
         yield f" Disk:\t\t\t{format_bytes(disk.free_bytes)} free of {format_bytes(disk.size_bytes)}{note}"
 
 

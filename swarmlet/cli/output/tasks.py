@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.taskstate import in_state_since, is_desired, place_of
+from swarmlet.api.taskstate import in_state_since, is_desired, is_terminal, place_of
 from swarmlet.cli.client import Client
 from swarmlet.cli.output.formatting import pretty_word, write_rows
 from swarmlet.cli.values import (
@@ -109,7 +109,9 @@ def write_tasks(
 def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[str, str]:
     image = task.spec.container_spec.image
     is_stopped = task.desired_state == pb.TASK_STATE_READY and task.service_id in names.stopped_for_backup
-    error = task.status.err or ("waits for its backup" if is_stopped else _why_it_waits(task, now))
+    wait_reason = "" if is_terminal(task.status.state) else task.status.wait_reason
+    error = "; ".join(filter(None, (task.status.err, wait_reason)))
+    error = error or ("waits for its backup" if is_stopped else _why_it_waits(task, now))
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error
     since = (now - in_state_since(task).ToDatetime(tzinfo=UTC)).total_seconds()
     state = pretty_word(word_of(pb.TaskState, task.status.state))

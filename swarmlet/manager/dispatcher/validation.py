@@ -85,6 +85,7 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
             continue
         status.message = status.message[:TEXT_LENGTH_MAX]
         status.err = status.err[:TEXT_LENGTH_MAX]
+        status.wait_reason = status.wait_reason[:TEXT_LENGTH_MAX]
         status.output = status.output[-TEXT_LENGTH_MAX:]
         _check_size("the status of a task", update, STATUS_BYTES_MAX + 4 * task.endpoint.ByteSize())
         known.append(update)

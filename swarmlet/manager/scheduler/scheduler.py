@@ -161,6 +161,8 @@ def _wait_for_absent(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bo
             continue
         if node.status.state != pb.NODE_STATE_DOWN:
             # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
+            waiting = f"waits for {p.view.hostname(node.id)}, which is back, to report on the task before it"
+            yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
             return True
         until = awaited_until(p.view, absent, node)
         if until is None:

@@ -46,7 +46,6 @@ SUSPECT_SECONDS: Final = 3600.0
 ISSUE_SECONDS: Final = 60.0
 """How long a name's first certificate may take: the routers have to start first."""
 _FAILURES_MIN: Final = 3
-_DISK_CRITICAL_PERCENT: Final = 3
 
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 FAILED: Final = frozenset({"failed", "rejected"})
@@ -111,6 +110,8 @@ class Health:
     """Nodes that have not reported the end of a task that was replaced."""
     waits_for_data: bool = False
     """Whether a task waits because of its volumes."""
+    wait_reason: str = ""
+    """Why a node has not started a task yet, if it has said so."""
 
     def row(self) -> Row:
         return {
@@ -199,6 +200,7 @@ def health_of(
                 continue
             if state not in _ENDED:
                 health.starting += 1
+                health.wait_reason = task.get("waitReason") or health.wait_reason
                 moves = [move_ends.get(name, 0) for name in task.get("volumes", ())] if move_ends else []
                 due_at = max([task["created"], *moves])
                 health.waiting_since = min(health.waiting_since or now, due_at)
@@ -279,6 +281,8 @@ def service_problem(service: Row, health: Health, now: float) -> Problem | None:
         reported = [reason] if reason else []
         if health.reason and health.reason not in reason:
             reported.append(health.reason)
+        if health.wait_reason:
+            reported.append(f"A task {health.wait_reason}.")
         undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
         return Problem(
             severity,
@@ -422,21 +426,6 @@ def port_problem(node: Row) -> Problem | None:
         f"A program on {node['name']} has a published port",
         "\n".join(node["portConflicts"]),
         advice="Stop the program or give it another port, or publish another port.",
-    )
-
-
-def disk_problem(node: Row) -> Problem | None:
-    disk = node["disk"]
-    if node["state"] != "ready" or not disk["nearlyFull"]:
-        return None
-    free_percent = 100 * disk["free"] / max(disk["size"], 1)
-    return Problem(
-        CRITICAL if free_percent < _DISK_CRITICAL_PERCENT else WARNING,
-        "disk",
-        node["id"],
-        f"The disk of {node['name']} is nearly full",
-        f"About {free_percent:.0f} % is free. The node gets new tasks last.",
-        advice='"swarmlet system df --verbose" shows what takes the space.',
     )
 
 

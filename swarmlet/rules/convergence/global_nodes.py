@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from swarmlet.api import pb
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.disks import describe_fault
 from swarmlet.rules.routes.router import availability_for, why_no_routes
 
 
@@ -19,7 +20,7 @@ def exclusion_reason(service: pb.Service, node: pb.Node) -> str:
     if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN:
         return "drained"
     if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_PAUSE:
-        return "paused"
+        return describe_fault(node) or "paused"
     constraints = service.spec.task_template.placement.constraints
     return next((f"not satisfying {each}" for each in constraints if not node_matches([each], node)), "")
 

@@ -26,7 +26,7 @@ def reason_of(task: pb.Task) -> str:
 def state_of(task: pb.Task) -> str:
     """The task's current step, while nothing is wrong with it."""
     word = word_of(pb.TaskState, task.status.state)
-    reported = task.status.message
+    reported = task.status.wait_reason or task.status.message
     return f"{word} ({reported})" if reported and reported not in (word, "started", "prepared") else word
 
 

@@ -30,9 +30,13 @@ def is_router(task: pb.Task) -> bool:
 def availability_for(node: pb.Node, endpoint: pb.EndpointSpec) -> pb.NodeAvailability.ValueType:
     """Returns the node's availability for a service with this endpoint.
 
-    Like the routing mesh, the router stays on drained nodes.
+    Like the routing mesh, the router stays on drained nodes. A node that cannot write to its disk counts as
+    paused: its tasks stay, and it gets no new ones.
     """
-    return pb.NODE_AVAILABILITY_ACTIVE if endpoint.is_router else node.spec.availability
+    availability = pb.NODE_AVAILABILITY_ACTIVE if endpoint.is_router else node.spec.availability
+    if availability == pb.NODE_AVAILABILITY_ACTIVE and node.description.disk.fault:
+        return pb.NODE_AVAILABILITY_PAUSE
+    return availability
 
 
 def why_no_routes(node: pb.Node) -> str:

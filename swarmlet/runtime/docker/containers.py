@@ -31,6 +31,7 @@ from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
+from swarmlet.runtime.docker.write_check import WriteCheck
 from swarmlet.runtime.procfs import out_of_memory_kills
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet
@@ -108,6 +109,7 @@ class Containers:
         self.folders = ProjectFolders(self.engine, self.inventory, self.files, self.confinement)
         self.images = Images(self.engine)
         self.disk = EngineDisk(self._described)
+        self.write_check = WriteCheck(self.engine, self.disk, owner=owner)
         self.cleanup = ImageCleanup(self.engine, self.disk, owner=owner, remove_task=self.remove)
         self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
         self.log_limit = LogLimit(self.engine, owner)

@@ -81,6 +81,10 @@ class DockerController(Controller):
         """The targets of unnamed volumes that are not passed on."""
 
     async def prepare(self) -> None:
+        with self._waiting_for("the Docker Engine to create its container"):
+            await self._prepare()
+
+    async def _prepare(self) -> None:
         with _engine_errors(TaskFailed):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)
@@ -102,6 +106,10 @@ class DockerController(Controller):
                 await self._act(self._runtime.networks.connect(container.id, endpoints))
 
     async def start(self) -> None:
+        with self._waiting_for("the Docker Engine to start its container"):
+            await self._start()
+
+    async def _start(self) -> None:
         container = await self._known()
         if self._stopping.is_set():
             raise TaskFailed("task: stopped before it was started")
@@ -111,7 +119,8 @@ class DockerController(Controller):
                 with _engine_errors(TaskFailed):
                     await self._until_only_writer()
                     await reject_superseded(self._runtime.engine, volume_names(self._task))
-                    await self._runtime.folders.start(self._task, container.inspected)
+                    with self._waiting_for("its project's files to be copied"):
+                        await self._runtime.folders.start(self._task, container.inspected)
                 async with naming_programs(self._task):
                     with _engine_errors(TaskFailed, "starting container failed: "):
                         await self._act(self._started(container))
@@ -133,10 +142,13 @@ class DockerController(Controller):
         if not self._task.spec.placement.single_writer or self._task.one_off:
             return
         while name := await other_writer(self._runtime.engine, self._task):
-            self._progress(f"waiting for the end of container {name}, which writes to its volume")
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), _OTHER_WRITER_POLL_SECONDS)
-                raise TaskFailed("task: stopped before it was started")
+            awaited = f"the end of container {name}, which writes to its volume"
+            self._progress(f"waiting for {awaited}")
+            with self._waiting_for(awaited):
+                while await other_writer(self._runtime.engine, self._task) == name:
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(self._stopping.wait(), _OTHER_WRITER_POLL_SECONDS)
+                        raise TaskFailed("task: stopped before it was started")
 
     async def _started(self, container: Container) -> None:
         async with contextlib.AsyncExitStack() as meanwhile:
@@ -163,6 +175,10 @@ class DockerController(Controller):
         return sockets is not None and await asyncio.to_thread(sockets.is_cut_off, container.inspected)
 
     async def shutdown(self) -> None:
+        with self._waiting_for("the Docker Engine to stop its container"):
+            await self._shut_down()
+
+    async def _shut_down(self) -> None:
         container = await self._stop_requested()
         if container is None:
             return
@@ -172,12 +188,16 @@ class DockerController(Controller):
         if self._grace_ends is None and await self._kill(container, signal):
             self._grace_ends = asyncio.get_running_loop().time() + stop_grace_seconds_of(spec)
         if self._grace_ends is not None:
-            with contextlib.suppress(TimeoutError):
+            with self._waiting_for_exit(), contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(self._grace_ends):
                     await container.ended.wait()
         await self._kill_until_ended(container)
 
     async def terminate(self) -> None:
+        with self._waiting_for("the Docker Engine to stop its container"):
+            await self._terminate()
+
+    async def _terminate(self) -> None:
         container = await self._stop_requested()
         if container is not None:
             await self._kill_until_ended(container)
@@ -194,7 +214,8 @@ class DockerController(Controller):
         )
         if container is not None:
             self._runtime.report_data(self._task, container)
-        await self._runtime.folders.release(self._task, container.inspected if container else {})
+        with self._waiting_for("the files that it has written to be saved"):
+            await self._runtime.folders.release(self._task, container.inspected if container else {})
         await asyncio.to_thread(self._runtime.files.remove, self._task.id)
 
     async def remove(self) -> None:
@@ -213,6 +234,9 @@ class DockerController(Controller):
                 return True
             container.update_from(await self._runtime.engine.inspect(container.id))
         return container.is_alive
+
+    async def disk_fault(self) -> str:
+        return await self._runtime.write_check.fault()
 
     def container_status(self) -> pb.ContainerStatus | None:
         container = self._runtime.container(self._task.id)
@@ -338,13 +362,16 @@ class DockerController(Controller):
         pull_auth = self._task.spec.container_spec.pull_auth
         images = self._runtime.pushed_images if is_pushed(config["Image"]) else self._runtime.images
         pull = partial(images.provide, config["Image"], pull_auth, self._progress)
-        await self._runtime.cleanup.provide(self._task, config["Image"], pull)
+        awaited = f"image {self._task.spec.container_spec.image.partition('@')[0]} to arrive"
+        with self._waiting_for(awaited):
+            await self._runtime.cleanup.provide(self._task, config["Image"], pull)
         try:
             return await self._act(self._created(config))
         except EngineRefused as error:
             if not lacks_image(error):
                 raise
-        await images.replace(config["Image"], pull_auth, self._progress)
+        with self._waiting_for(awaited):
+            await images.replace(config["Image"], pull_auth, self._progress)
         return await self._act(self._created(config))
 
     async def _created(self, config: Json) -> Container:
@@ -425,7 +452,7 @@ class DockerController(Controller):
 
     async def _kill_until_ended(self, container: Container) -> None:
         while not container.ended.is_set() and await self._kill(container, "SIGKILL"):
-            with contextlib.suppress(TimeoutError):
+            with self._waiting_for("its killed container to end"), contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(container.ended.wait(), _KILL_SECONDS)
 
 

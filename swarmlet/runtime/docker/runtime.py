@@ -2,7 +2,7 @@
 
 Called by the agent. Containers are named and labelled as Docker swarm's and carry
 their owner (the node's id), so several nodes can share an engine. `Containers` knows
-their state; a controller decides when to pull, create, start and stop.
+their state; a `DockerController` decides when to pull, create, start and stop.
 
 Secrets and configs are files on a memory-backed file system of this host, bound into the container. So the
 engine must run on this host, and never stores them itself.
@@ -81,6 +81,7 @@ class DockerRuntime(Containers):
         """Starts image cleanup, and tracks the disk for `describe`; `changed` is called when that changes."""
         self.cleanup.load(records)
         self._background.begin(self.cleanup.run(changed))
+        self._background.begin(self.write_check.run(changed))
 
     async def ping(self) -> None:
         await self.engine.ping()
@@ -98,6 +99,7 @@ class DockerRuntime(Containers):
             if plugin.name != networks.OVERLAY or not self.networks.why_no_overlays
         ]
         listed = await self.engine.call(APIClient.networks)
+        subnets = await self._subnets(listed)
         overlay_key, worn_overlay_key = self.overlay_key_use()
         return pb.NodeDescription(
             hostname=self.hostname,
@@ -109,7 +111,7 @@ class DockerRuntime(Containers):
             ),
             volumes=await self.inventory.current(),
             pushed_images=await self.pushed_images.names(),
-            disk=self.disk.reported,
+            disk=self.disk.describe(),
             engine=pb.EngineDescription(
                 engine_version=info["ServerVersion"],
                 labels=dict(label.partition("=")[::2] for label in info.get("Labels") or ()),
@@ -121,7 +123,7 @@ class DockerRuntime(Containers):
                 without_encryption=self.networks.why_no_encryption,
                 overlay_key=overlay_key,
                 worn_overlay_key=worn_overlay_key,
-                subnets=await self._subnets(listed),
+                subnets=subnets,
                 config_networks=config_names(listed),
             ),
         )

@@ -340,7 +340,8 @@ class ProcessController(Controller):
                 self._launching = asyncio.create_task(self._launch(plan))
             try:
                 # If this is cancelled, the start goes on, and `shutdown` finds the program.
-                program = await asyncio.shield(self._launching)
+                with self._waiting_for("its program to be started"):
+                    program = await asyncio.shield(self._launching)
             finally:
                 self._begun.set()
         check = HealthCheck.from_spec(self._task.spec.container_spec.healthcheck)
@@ -362,12 +363,14 @@ class ProcessController(Controller):
         program = await self._stop_requested()
         if program is not None:
             spec = self._task.spec.container_spec
-            await program.stop(stop_signal_of(spec), stop_grace_seconds_of(spec))
+            with self._waiting_for_exit():
+                await program.stop(stop_signal_of(spec), stop_grace_seconds_of(spec))
 
     async def terminate(self) -> None:
         program = await self._stop_requested()
         if program is not None:
-            await program.kill()
+            with self._waiting_for("its killed program to end"):
+                await program.kill()
 
     async def release(self) -> None:
         self._resources = replace(self._resources, secrets={}, configs={})
@@ -380,6 +383,10 @@ class ProcessController(Controller):
     async def is_alive(self) -> bool:
         program = self._runtime.program(self._task.id)
         return program is None or program.is_alive
+
+    async def disk_fault(self) -> str:
+        """Finds none: only an engine's disk is checked."""
+        return ""
 
     def container_status(self) -> pb.ContainerStatus | None:
         program = self._runtime.program(self._task.id)

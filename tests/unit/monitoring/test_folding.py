@@ -7,8 +7,7 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.monitoring.problems import detection
-from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Fault, Problem
+from swarmlet.monitoring.problems.detection import CRITICAL
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
@@ -104,9 +103,27 @@ def test_a_manager_that_is_up_but_cut_off_is_not_explained_by_another_node():
 
 
 @pytest.fixture
-def broken_disk(monkeypatch):
-    disk = Problem(WARNING, "disk", UP.id, "The disk of up is read-only", blames={UP.id: Fault.DISK})
-    monkeypatch.setattr(detection, "disk_problem", lambda node: disk if node["id"] == UP.id else None)
+def broken_disk():
+    UP.description.disk.CopyFrom(pb.Disk(fault="read-only", write_error="/data: Read-only file system"))
+    yield
+    UP.description.ClearField("disk")
+
+
+def test_a_disk_that_cannot_be_written_is_listed_under_its_nodes_name(broken_disk):
+    (disk,) = (each for each in listed() if each.kind == "disk")
+
+    assert disk.title == "The disk of up is read-only"
+    assert "/data: Read-only file system" in disk.reason
+
+
+def test_a_task_that_is_late_is_listed_with_what_it_waits_for():
+    web = a_service("web")
+    task = of(web, a_task(web, 1, pb.TASK_STATE_STARTING, node_id=UP.id), seconds=1)
+    task.status.wait_reason = "waits for its health check to pass"
+
+    (late,) = (each for each in listed(web, task) if each.kind == "service")
+
+    assert late.reason == "A task waits for its health check to pass."
 
 
 def test_tasks_that_fail_on_a_broken_disk_make_it_critical_and_get_no_rollback(broken_disk):

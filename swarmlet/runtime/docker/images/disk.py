@@ -25,15 +25,40 @@ class EngineDisk:
         self._located: tuple[Json, str] | None = None
         self.reported: pb.Disk | None = None
         """For the node's description."""
+        self.is_described = asyncio.Event()
+        """Whether a description has the present fault."""
+        self.fault = ""
+        self._write_error = ""
+
+    def describe(self) -> pb.Disk | None:
+        self.is_described.set()
+        return self.reported
+
+    async def directories(self) -> list[str]:
+        """Where the engine keeps volumes and images. Raises EngineUnavailable."""
+        return sorted({(await self._info()).get("DockerRootDir", ""), await self._image_directory()} - {""})
+
+    async def set_fault(self, fault: str, write_error: str) -> None:
+        """Reports why the disk cannot be written; empty: it can. Raises EngineUnavailable."""
+        disk = await self.measure()
+        self.fault, self._write_error = fault, write_error
+        self.reported = self._with_fault(disk)
+        self.is_described.clear()
+
+    def _with_fault(self, disk: pb.Disk | None) -> pb.Disk | None:
+        if disk is None and not self.fault:
+            return None
+        disk = disk or pb.Disk()
+        disk.fault, disk.write_error = self.fault, self._write_error
+        return disk
 
     async def measure(self) -> pb.Disk | None:
         """The fuller of the disks of volumes and of images; None if this host can see neither.
 
         Raises EngineUnavailable.
         """
-        directories = {(await self._info()).get("DockerRootDir", ""), await self._image_directory()}
-        disks = [disk for each in sorted(directories) if (disk := await self._measure(each)) is not None]
-        return max(disks, key=used_percent, default=None)
+        disks = [await self._measure(each) for each in await self.directories()]
+        return self._with_fault(max(filter(None, disks), key=used_percent, default=None))
 
     async def measure_images(self) -> pb.Disk | None:
         """Measures the disk on which removing images frees space, like `measure`."""

@@ -21,6 +21,7 @@ from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_NAME_LABEL
 from swarmlet.runtime.docker.volumes.volume_files import read_mark
 
+NOT_RUNNING = ("created", "exited", "removing", "dead")
 _LOCAL = "local"
 _log = structlog.get_logger(__name__)
 
@@ -67,11 +68,32 @@ async def other_writer(engine: Engine, task: pb.Task) -> str:
     """
     replica = re.compile(rf"{re.escape(task.service_name)}\.\d+\.(?!{task.id})\w+")
     for volume in written_names(task):
-        for container in await engine.call(APIClient.containers, filters={"volume": volume}):
+        for container in await writers_of(engine, volume):
             name = str((container.get("Labels") or {}).get(TASK_NAME_LABEL, ""))
-            if may_write(container, volume) and replica.fullmatch(name):
+            if replica.fullmatch(name):
                 return name
     return ""
+
+
+async def writers_of(engine: Engine, volume: str) -> list[Json]:
+    """The running containers that may write to the volume."""
+    containers = await containers_of(engine, volume)
+    return [each for each in containers if each["State"] not in NOT_RUNNING and may_write(each, volume)]
+
+
+async def containers_of(engine: Engine, volume: str) -> list[Json]:
+    listed = await engine.call(APIClient.containers, all=True, filters={"volume": volume})
+    return await with_true_states(engine, listed)
+
+
+async def with_true_states(engine: Engine, listed: Iterable[Json]) -> list[Json]:
+    """The entries of a list of containers, each with the state that the container itself has.
+
+    The list shows what the engine has last saved. That is outdated for a moment after a container's end, and
+    for good if the disk was full then.
+    """
+    inspected = [(entry, await engine.inspect(entry["Id"])) for entry in listed]
+    return [{**entry, "State": found["State"]["Status"]} for entry, found in inspected if found]
 
 
 def may_write(container: Json, name: str) -> bool:

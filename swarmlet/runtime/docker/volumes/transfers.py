@@ -25,7 +25,7 @@ from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.volumes import node_paths, volume_files
-from swarmlet.runtime.docker.volumes.checks import may_write
+from swarmlet.runtime.docker.volumes.checks import NOT_RUNNING, containers_of, with_true_states, writers_of
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL
@@ -33,7 +33,6 @@ from swarmlet.util.task_set import run_to_completion
 
 STAGING_LABEL = "io.swarmlet.staging"
 """On a volume that an import fills; the node's id."""
-_ENDED = ("created", "exited", "removing", "dead")
 
 _log = structlog.get_logger(__name__)
 
@@ -99,13 +98,13 @@ class Transfers:
             facts.labels.update(volume.get("Labels") or {})
             facts.move_id = facts.labels.pop(MOVE_LABEL, "")
             facts.writers.extend(
-                _name(c) for c in await self._writers(name) if TASK_ID_LABEL not in c["Labels"]
+                _name(c) for c in await writers_of(self._engine, name) if TASK_ID_LABEL not in c["Labels"]
             )
         return facts
 
     async def _export(self, call: pb.VolumeCall) -> AsyncGenerator[pb.VolumeAnswer, None]:
         directory = _directory(await self._volume(call.name))
-        writers = ", ".join(map(_name, await self._writers(call.name)))
+        writers = ", ".join(map(_name, await writers_of(self._engine, call.name)))
         if writers and call.move_id:
             raise FailedPrecondition(f"container {writers} still writes to it")
         warning = (
@@ -211,15 +210,15 @@ class Transfers:
     async def _install(self, call: pb.VolumeCall) -> None:
         filled = await self._volume(call.install.filled)
         if is_path(call.name):
-            listed = await self._with_true_states(await self._engine.call(APIClient.containers))
-            running = [container for container in listed if container["State"] not in _ENDED]
+            listed = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
+            running = [container for container in listed if container["State"] not in NOT_RUNNING]
             await node_paths.install(_directory(filled), Path(call.name), call.install.kept_as, running)
             return
         if filled["Name"] == import_name(call.name) and await self._has_same_data(call.name, filled):
             # The import is repeated. Keeping the former data would only take room.
             return
         for name in (call.name, call.install.filled):
-            if users := [c for c in await self._containers(name) if c["State"] not in _ENDED]:
+            if users := [c for c in await containers_of(self._engine, name) if c["State"] not in NOT_RUNNING]:
                 raise FailedPrecondition(f"volume {name} is in use by container {_name(users[0])}")
         await archives.sync(volume_files.data_path(filled).parent)
         # The engine answers with the volume that exists, if there is one.
@@ -251,10 +250,10 @@ class Transfers:
         volume = await self._volume(name)
         if move_id and not _is_of_move(volume, move_id):
             return
-        containers = await self._containers(name)
+        containers = await containers_of(self._engine, name)
         for container in containers:
             # A container that is no task's belongs to a user, even if it has ended.
-            is_ended_task = container["State"] in _ENDED and TASK_ID_LABEL in container["Labels"]
+            is_ended_task = container["State"] in NOT_RUNNING and TASK_ID_LABEL in container["Labels"]
             if not is_ended_task:
                 raise FailedPrecondition(f"it is in use by container {_name(container)}")
         # Ended tasks keep their containers for their logs, and these hold on to the volume.
@@ -271,22 +270,6 @@ class Transfers:
         if volume is None:
             raise NotFound(f"it has no volume {name}")
         return volume
-
-    async def _containers(self, name: str) -> list[Json]:
-        listed = await self._engine.call(APIClient.containers, all=True, filters={"volume": name})
-        return await self._with_true_states(listed)
-
-    async def _with_true_states(self, listed: list[Json]) -> list[Json]:
-        """For a moment after its end, the engine's list still shows a container as running."""
-        inspected = [(entry, await self._engine.inspect(entry["Id"])) for entry in listed]
-        return [{**entry, "State": found["State"]["Status"]} for entry, found in inspected if found]
-
-    async def _writers(self, name: str) -> list[Json]:
-        return [
-            container
-            for container in await self._containers(name)
-            if container["State"] not in _ENDED and may_write(container, name)
-        ]
 
 
 async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:

@@ -7,7 +7,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.monitoring.problems.detection import disk_problem
+from swarmlet.monitoring.problems.disks import disk_problem
 from swarmlet.monitoring.rows import node_row
 from swarmlet.rules.disks import validate_cleanup
 from swarmlet.runtime.docker.images import image_store
