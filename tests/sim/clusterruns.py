@@ -18,6 +18,7 @@ from swarmlet.rules.revision import is_held_back, is_unseen
 from tests.sim.clusterschedule import cluster_schedule
 from tests.sim.clusterworld import ZONES, ClusterWorld, run_in
 from tests.sim.engine import BAD_IMAGES, Engine
+from tests.sim.engine_faults import ENGINE_FAULTS
 from tests.sim.final_checks import broken_promises, differences
 from tests.sim.processes import Process
 from tests.sim.registers import Registers
@@ -290,6 +291,7 @@ _FAULTS: dict[str, Callable[[ClusterWorld, str, list[str], dict[str, Any]], None
     "slow_disk": _slow_disk,
     "hang_disk": _slow_disk,
     "fail_disk": _fail_disk,
+    **ENGINE_FAULTS,
 }
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from swarmlet.api import pb
 from tests.sim.clusterworld import ZONES
 from tests.sim.engine import BAD_IMAGES, GOOD_IMAGES
+from tests.sim.engine_faults import engine_faults
 from tests.sim.schedule import Schedule, Step
 
 SECONDS = 40.0
@@ -40,6 +41,7 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
     world["probes_paths"] = bool(drops)
     steps += drops
     steps += _cuts_from_leader(random.Random(f"links {seed}"), names, managers, seconds)
+    steps += engine_faults(random.Random(f"engines {seed}"), names, seconds)
     for number in range(USERS):
         steps += _wishes(random.Random(f"wishes {number} {seed}"), names, number, seconds)
     steps = list(_with_gates(random.Random(f"gates {seed}"), steps, seconds))

@@ -267,7 +267,9 @@ class ClusterWorld:
         self.invariants.note("all is healed")
         self.network.heal_all()
         self.overlay_paths.allow_all()
-        for name in self.hosts:
+        for name, host in self.hosts.items():
+            host.engine.recover()
+            host.engine.mend_disk()
             self.mend_disk(name)
             self.resume(name)
             self.slow_down(name, 0.0)

@@ -61,6 +61,8 @@ class InvariantChecker:
         self._last_down_at: dict[str, float] = {}
         self._started_at: dict[tuple[str, str], float] = {}
         self._lost_power_at: dict[str, float] = {}
+        self._dead_at_return: dict[str, set[str]] = {}
+        """By node: the tasks that had been started, and no longer ran when it last came back from Down."""
         self._starts_first: set[str] = set()
         self._evacuated: set[object] = set()
         """The slots in which a replica on a drained node has got a successor."""
@@ -150,6 +152,7 @@ class InvariantChecker:
                 case pb.Task() as old, pb.Task() as new:
                     self.check_states_move_forward(old, new)
                     self.check_task_stays_what_it_is(old, new)
+                    self.check_no_dead_task_returns(old, new)
                     self._rollouts.task_changed(new)
                     if new.networks_attachments and not old.networks_attachments:
                         self.check_no_address_is_given_twice(new)
@@ -209,6 +212,10 @@ class InvariantChecker:
                 was_down = isinstance(old, pb.Node) and old.status.state == pb.NODE_STATE_DOWN
                 if was_down or node.status.state == pb.NODE_STATE_DOWN:
                     self._last_down_at[node.id] = now
+                if was_down and node.status.state == pb.NODE_STATE_READY and node.id in self._hosts:
+                    started = {task_id for host, task_id in self._started_at if host == node.id}
+                    running = self._hosts[node.id].engine.running_task_ids()
+                    self._dead_at_return[node.id] = started.difference(running)
 
     # ---- the managers
 
@@ -243,6 +250,11 @@ class InvariantChecker:
             self.violation(f"{_name(new)} went from node {old.node_id} to {new.node_id}")
         if (old.spec, old.slot, old.service_id) != (new.spec, new.slot, new.service_id):
             self.violation(f"{_name(new)}: what the task is was changed")
+
+    def check_no_dead_task_returns(self, old: pb.Task, new: pb.Task) -> None:
+        is_reinstated = old.may_return and taskstate.is_running(new)
+        if is_reinstated and new.id in self._dead_at_return.get(new.node_id, ()):
+            self.violation(f"{_name(new)} was reinstated, although it had ended before its node came back")
 
     def check_assigned_node_is_fit(self, task: pb.Task) -> None:
         """Of a node that changed a moment ago the scheduler could not know yet: that is put right later."""
