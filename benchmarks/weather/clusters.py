@@ -165,7 +165,7 @@ class DockerCluster(Cluster):
     def manager_pids(self) -> list[int]:
         switch = self.switch()
         pids = [pid for node in self.managers for pid in switch.hosts[node.name].pids()]
-        return [pid for pid in pids if _program_of(pid) == "dockerd"]
+        return [pid for pid in pids if program_of(pid) == "dockerd"]
 
     def pin_flags(self, node: Node) -> list[str]:
         return ["--constraint", f"node.hostname=={node.name}"]
@@ -230,7 +230,7 @@ async def run(*command: str) -> None:
         raise CommandFailed(f"{' '.join(command)}: {output.decode(errors='replace').strip()[-500:]}")
 
 
-def _program_of(pid: int) -> str:
+def program_of(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
     except OSError:

@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic
 from uuid import uuid4
 
-from benchmarks.weather import broken_paths, partial_cuts, workload
+from benchmarks.weather import broken_engines, broken_paths, partial_cuts, workload
 from benchmarks.weather.clusters import Cluster, CommandFailed, SwarmletCluster, call, run
 from benchmarks.weather.trial import Outcome, Role, Trial
 from swarmlet.lab import engines
@@ -92,6 +92,7 @@ def all_rows() -> list[Row]:
             role="worker",
         ),
         Row("push", "a push over 10 Mbit/s", _push, _undisturbed, has_docker=False, prepare=_use_reno),
+        *_engines(),
     ]
     return [*three_managers, *_gaps("only-manager", "the only manager", "leader", managers=1, workers=2)]
 
@@ -125,6 +126,32 @@ def _paths() -> list[Row]:
         ("flapping", "a worker's link is 5 s off and 5 s on, for two minutes", broken_paths.flap),
     )
     return [Row(*row, role="worker", has_docker=False, has_site=True) for row in rows]
+
+
+def _engines() -> list[Row]:
+    """They come last on their cluster, since the worker's engine stays on its small disk."""
+    return [
+        Row(
+            "engine-killed",
+            "an engine is killed, and is slow to start: its replica runs elsewhere",
+            broken_engines.kill_engine,
+            role="worker",
+            has_site=True,
+        ),
+        Row(
+            "engine-disk-full",
+            "the engine's disk fills, and is freed: PostgreSQL serves again",
+            broken_engines.fill_disk,
+            role="worker",
+            prepare=broken_engines.move_to_small_disk,
+        ),
+        Row(
+            "engine-read-only",
+            "one engine's disk is read-only: the update completes",
+            broken_engines.update_beside_read_only_disk,
+            role="worker",
+        ),
+    ]
 
 
 # ---- conditions

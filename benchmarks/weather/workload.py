@@ -24,7 +24,7 @@ QUIET_SECONDS = 6.0
 """How long nothing may change at rest: longer than Docker's heartbeat period and its restart delay."""
 REST_TIMEOUT_SECONDS = 120.0
 POLL_SECONDS = 0.5
-_IDLE = ["sh", "-c", "trap exit TERM; sleep 86400 & wait"]
+IDLE = ["sh", "-c", "trap exit TERM; sleep 86400 & wait"]
 _ENDED = {"complete", "shutdown", "failed", "rejected", "orphaned"}
 
 
@@ -70,7 +70,7 @@ async def restore(cluster: Cluster) -> None:
     if removed := existing.intersection(uneven):
         await cluster.command("service", "rm", *removed)
     for name in uneven:
-        await _create(cluster, name, flags_by_service[name], _IDLE)
+        await _create(cluster, name, flags_by_service[name], IDLE)
     async with asyncio.timeout(REST_TIMEOUT_SECONDS):
         while True:
             await _require_rest(cluster)
