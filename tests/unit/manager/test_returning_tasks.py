@@ -216,6 +216,7 @@ def test_only_as_many_tasks_return_as_a_limit_allows_that_was_lowered_in_the_gap
     go_down(cluster, task)
 
     change(cluster, cluster.service(), lambda s: setattr(s.spec.task_template.placement, "max_replicas", 1))
+    cluster.settle()
     come_back(cluster, task)
     cluster.run(15)
 
