@@ -67,6 +67,18 @@ def test_lock_files_have_the_same_allowed_version_of_every_dependency(environmen
     assert for_hosts.items() <= locked.items(), f"renew {FOR_HOSTS} with the command in its first lines"
 
 
+@pytest.mark.parametrize(("python", "working"), [("3.11", "2.19.15"), ("3.15", "2.22.0")])
+def test_ansible_is_allowed_and_locked_in_a_version_that_runs_on_that_python(python, working):
+    # 2.19 is the last for Python 3.11, and crashes on 3.15.
+    environment = {**LINUX, "python_version": python, "python_full_version": f"{python}.0"}
+
+    (allowed,) = on(environment, map(Requirement, PROJECT["optional-dependencies"]["deploy"]))
+
+    assert working in allowed.specifier
+    assert pins_in("requirements.lock", environment)["ansible-core"] in allowed.specifier
+    assert ("2.19.15" in allowed.specifier) == (python == "3.11")
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
