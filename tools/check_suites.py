@@ -15,7 +15,7 @@ from xml.etree import ElementTree
 from tests.data_stories import DATA_STORIES
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
-ELSEWHERE = frozenset({"unit", "vm", "vms"})
+ELSEWHERE = frozenset({"unit", "vagrant", "vm", "vms"})
 """The README's test command runs the first, and the others run only on demand."""
 ON_DEMAND = "only with -m "
 """How `tests/conftest.py` begins the reason for a test that nobody asked for."""

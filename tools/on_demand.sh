@@ -3,7 +3,7 @@
 # what `.ci/run --on-demand` installs: a suite that skips a test has failed.
 #
 #   tools/on_demand.sh            all but longrun, some side by side
-#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm qemu sidebyside torture twin longrun
+#   tools/on_demand.sh SUITE...   these, one after the other: slow deploy ipvs vm qemu vagrant sidebyside torture twin longrun
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${PYTHON:-.venv/bin/python}
@@ -19,7 +19,7 @@ run() {
   case $1 in
     # Their hosts mostly wait, so files run side by side. Those of tests/deploy, the longest, come early.
     slow) marked slow -n "${CHECK_JOBS:-$(($(nproc) + 1))}" --dist loadfile --no-loadscope-reorder ;;
-    deploy | ipvs | vm) marked "$1" "tests/$1" ;;
+    deploy | ipvs | vm | vagrant) marked "$1" "tests/$1" ;;
     qemu) marked qemu tests/vms ;;
     # With Debian's client, which is no newer than its engine.
     sidebyside) PATH=/usr/bin:$PATH "$python" -m tests.sidebyside ;;
@@ -51,7 +51,7 @@ else
   queue slow
   wait
   # Emulated machines on a real clock need the processors to themselves.
-  queue qemu
+  queue qemu vagrant
 fi
 echo "== summary"
 cat "$logs/summary"

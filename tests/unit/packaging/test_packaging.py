@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -81,24 +80,3 @@ def test_completions_are_what_their_shells_can_read(manual: Path) -> None:
     bash = manual / "bash-completion" / "completions" / "swarmlet"
     subprocess.run(["bash", "-n", bash], check=True)
     assert "complete -o nosort -F _swarmlet_completion swarmlet" in bash.read_text()
-
-
-@pytest.mark.skipif(shutil.which("ruby") is None, reason="ruby is not installed")
-def test_vagrantfile_takes_the_url_of_a_box() -> None:
-    vagrant = """
-        require "ostruct"
-        class Section < OpenStruct
-          %i[provider define synced_folder after].each { |name| define_method(name) { |*, **| } }
-        end
-        module Vagrant
-          def self.configure(_)
-            yield config = Section.new(vm: Section.new, trigger: Section.new)
-            print config.vm.box_url
-          end
-        end
-        load ARGV[0]
-    """
-    command = ["ruby", "-e", vagrant, str(ROOT / "vagrant" / "Vagrantfile")]
-    environment = {**os.environ, "SWARMLET_BOX_URL": "file:///boxes/debian.box"}
-
-    assert subprocess.check_output(command, env=environment, text=True) == "file:///boxes/debian.box"

@@ -1,0 +1,153 @@
+"""The steps of vagrant/README.md, in their order, with real Vagrant, libvirt and three emulated machines.
+
+On demand: `.ci/run --on-demand vagrant`, as root. The commands are read from the page. The machines have no
+registry, so its images are a small web server under names that no registry has.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from tests.deploy.site import until, why_not
+from tests.engine.engine import root_file_system
+from tests.vagrant.host import PROGRAMS, ROOT, Host, libvirt_host
+
+NODES = ("node1", "node2", "node3")
+PAGE = (ROOT / "vagrant/README.md").read_text()
+TIMEOUT_SECONDS = 900.0
+SERVER = "echo hello >/tmp/index.html; trap exit TERM; busybox httpd -f -p 80 -h /tmp & wait"
+
+pytestmark = [pytest.mark.vagrant, pytest.mark.root, pytest.mark.timeout(7200)]
+
+
+@pytest.fixture(scope="module")
+def host() -> Iterator[Host]:
+    if reason := why_not(*PROGRAMS):
+        pytest.skip(reason)
+    with libvirt_host() as here:
+        yield here
+
+
+def on_page(start: str) -> str:
+    """The page's first command that begins so, in a block or in a sentence."""
+    found = re.search(rf"(?m)(?:^|`)({re.escape(start)}[^`#\n]*)", PAGE)
+    assert found, f"the page has no `{start}`"
+    command = found[1].strip().replace("nginx:", "lab.invalid/nginx:")
+    return re.sub(r"service (create|update)", r"\g<0> --no-resolve-image", command)
+
+
+def shell(host: Host, command: str, stdin: bytes = b"") -> str:
+    done = host.run("sh", "-c", command, stdin=stdin)
+    assert done.returncode == 0, f"{command}: {done.stdout[-4000:]}"
+    return done.stdout
+
+
+def on(host: Host, node: str, command: str, *, stdin: bytes = b"", fails: bool = False) -> str:
+    done = host.run("vagrant", "ssh", node, "--no-tty", "-c", f"sudo {command}", stdin=stdin)
+    assert fails == (done.returncode != 0), f"{node}: {command}: {done.stdout[-4000:]}"
+    return done.stdout
+
+
+def until_shown(host: Host, command: str, desired: list[str]) -> None:
+    """Waits until the command on node1 prints these lines about nodes, in any order."""
+
+    def shown() -> bool:
+        output = host.run("vagrant", "ssh", "node1", "--no-tty", "-c", f"sudo {command}").stdout
+        return sorted(re.findall(r"(?m)^node\d.*", output)) == desired
+
+    until(shown, f"{command} shows {desired}", timeout=TIMEOUT_SECONDS)
+
+
+def until_nodes(host: Host, *states: str) -> None:
+    desired = [f"{node} {state}" for node, state in zip(NODES, states, strict=True)]
+    until_shown(host, "swarmlet node ls --format '{{.Hostname}} {{.Status}}'", desired)
+
+
+def replicas(host: Host, column: str) -> list[str]:
+    command = f"swarmlet service ps web --filter desired-state=running --format 'is {{{{.{column}}}}}'"
+    return sorted(re.findall(r"(?m)^is (\S+)", on(host, "node1", command)))
+
+
+def until_answers(host: Host, node: str) -> None:
+    url = f"http://192.168.56.1{node[-1]}:8080/"
+    until(lambda: host.run("curl", "-s", "-m", "20", url).stdout == "hello\n", url, timeout=TIMEOUT_SECONDS)
+
+
+def test_vagrant_up_makes_the_box_and_a_swarm(host: Host) -> None:
+    output = shell(host, on_page("vagrant up"))
+
+    assert output.count("Making the box") == 1
+    assert "A swarm of three managers runs" in output
+    # An emulated machine that starts a program may not answer for many seconds.
+    on(host, "node1", "swarmlet swarm update --dispatcher-heartbeat 20s --election-timeout 10s")
+    until_nodes(host, "Ready", "Ready", "Ready")
+
+
+def test_a_service_answers_on_every_machine(host: Host) -> None:
+    for node in NODES:
+        image = "lab.invalid/nginx:alpine"
+        change = f'CMD ["busybox", "sh", "-c", "{SERVER}"]'
+        on(host, node, f"docker import --change '{change}' - {image}", stdin=root_file_system())
+        on(host, node, f"docker tag {image} lab.invalid/nginx:stable-alpine")
+
+    on(host, "node1", on_page("swarmlet service create"))
+
+    assert replicas(host, "Node") == list(NODES)
+    for node in NODES:
+        until_answers(host, node)
+
+
+def test_the_replica_of_a_machine_without_power_is_replaced(host: Host) -> None:
+    shell(host, on_page("vagrant halt"))
+
+    until_nodes(host, "Ready", "Ready", "Down")
+    until(lambda: replicas(host, "CurrentState") == ["Running"] * 3, "three run", timeout=TIMEOUT_SECONDS)
+    assert "node3" not in replicas(host, "Node")
+    until_answers(host, "node1")
+
+
+def test_no_request_fails_in_an_update(host: Host) -> None:
+    # With more time for each request than real processors need.
+    loop = on_page("while sleep").replace("-m 2 ", "-m 60 ").replace("while", "while [ ! -e stop ] &&")
+    requests = host.start("sh", "-c", loop, stdout=subprocess.PIPE)
+    try:
+        on(host, "node1", on_page("swarmlet service update"))
+        updated = replicas(host, "Image")
+        on(host, "node1", on_page("swarmlet service rollback"))
+    finally:
+        shell(host, "touch stop")
+    statuses = requests.communicate()[0].decode().split()
+
+    print(f"{len(statuses)} requests")  # noqa: T201
+    assert updated == ["lab.invalid/nginx:stable-alpine"] * 3
+    assert replicas(host, "Image") == ["lab.invalid/nginx:alpine"] * 3
+    assert set(statuses) == {"200"}
+
+
+def test_the_machine_comes_back_and_gets_a_replica(host: Host) -> None:
+    shell(host, on_page("vagrant up node3"))
+
+    until_nodes(host, "Ready", "Ready", "Ready")
+    assert "node3" not in replicas(host, "Node")
+    on(host, "node1", on_page("swarmlet service rebalance"))
+    until(lambda: replicas(host, "Node") == list(NODES), "one replica each", timeout=TIMEOUT_SECONDS)
+    until_answers(host, "node3")
+
+
+def test_the_last_machine_answers_but_changes_nothing(host: Host) -> None:
+    shell(host, "vagrant halt --force node2 node3")
+
+    refusal = on(host, "node1", "swarmlet service scale web=4", fails=True)
+
+    assert "node2" in refusal and "node3" in refusal
+    until_answers(host, "node1")
+
+
+def test_destroy_removes_the_machines(host: Host) -> None:
+    shell(host, on_page("vagrant destroy"))
+
+    assert shell(host, "virsh list --all --name").split() == []
