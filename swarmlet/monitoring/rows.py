@@ -112,6 +112,7 @@ def service_row(service: pb.Service) -> Row:
             "failedImage": update.failed_image,
             "stage": _STAGES.get(service.gate.stage, ""),
         },
+        "budgetWait": _budget_wait(service.budget_wait) if service.HasField("budget_wait") else None,
         "ports": [
             {
                 "published": port.published_port,
@@ -148,6 +149,10 @@ def service_row(service: pb.Service) -> Row:
         "needsBackup": sorted(data_volumes(service)),
         "backup": _backup(service) if spec.HasField("backup") else None,
     }
+
+
+def _budget_wait(wait: pb.BudgetWait) -> Row:
+    return {"reason": wait.reason, "remedy": wait.remedy, "isStalled": wait.is_stalled}
 
 
 def _backup(service: pb.Service) -> Row:
@@ -207,6 +212,8 @@ def task_row(task: pb.Task) -> Row:
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,
+        "lostAt": seconds(task.node_lost_at),
+        "movesFrom": task.moves_from,
         "oneOff": word_of(pb.OneOff, task.one_off),
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,

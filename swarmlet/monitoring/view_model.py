@@ -26,6 +26,7 @@ from swarmlet.monitoring.problems.images import image_problems
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
+from swarmlet.monitoring.rollouts import Rollouts, is_under_way
 from swarmlet.monitoring.rows import ROWS, Row
 
 NO_STANDING: Final[Row] = {"leader": "", "managers": [], "warnings": [], "lost": 0, "self": "", "answers": ""}
@@ -55,6 +56,9 @@ class ViewModel:
         self._service_problems: dict[str, Problem] = {}
         self._backups = BackupProblems()
         self._vxlan_port = VXLAN_PORT
+        self._rollouts = Rollouts()
+        self._progress: dict[str, Row] = {}
+        """Of the updates that are under way, by service id."""
         self._problems = "[]"
         self.problems: list[Problem] = []
         """As of the last `changes`."""
@@ -69,6 +73,7 @@ class ViewModel:
             self._backups.apply(event)
             if kind == "cluster":
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
+            self._rollouts.apply(event)
             if kind not in ROWS:
                 continue
             value = getattr(event.object, kind)
@@ -108,6 +113,7 @@ class ViewModel:
         self._gone[kind].add(object_id)
         if kind == "service":
             self._health.pop(object_id, None)
+            self._progress.pop(object_id, None)
             self._service_problems.pop(object_id, None)
         if kind == "task":
             service_id = row.get("service", "")
@@ -128,6 +134,8 @@ class ViewModel:
         holders = claim_holders(self._rows["volume_claim"].values())
         for service_id in services if is_complete else self._changed["service"] & services.keys():
             self._evaluate_service(services[service_id], now, moved, holders)
+        for service_id in self._changed["service"] & services.keys():
+            self._evaluate_rollout(services[service_id])
         rows: list[str] = []
         for kind, ids in self._changed.items():
             known = ids & self._rows[kind].keys()
@@ -171,7 +179,22 @@ class ViewModel:
         )
 
     def _with_health(self, service_id: str) -> Row:
-        return {**self._rows["service"][service_id], **self._health[service_id].row()}
+        row = {**self._rows["service"][service_id], **self._health[service_id].row()}
+        return {**row, "rollout": self._progress.get(service_id)}
+
+    def _evaluate_rollout(self, service: Row) -> None:
+        """Marks the tasks as old or new while an update is under way, and counts them."""
+        if self._progress.pop(service["id"], None) is None and not is_under_way(service):
+            return
+        tasks = self._tasks_of.get(service["id"], {}).values()
+        revisions = self._rollouts.revisions(service, tasks)
+        for task in tasks:
+            if task.get("revision") != revisions.get(task["id"]):
+                task["revision"] = revisions.get(task["id"])
+                self._write("task", task)
+                self._changed["task"].add(task["id"])
+        if is_under_way(service):
+            self._progress[service["id"]] = self._rollouts.progress(service, tasks, self._rows["node"])
 
     def _evaluate_service(
         self, service: Row, now: float, moved: Mapping[str, float], holders: Holders

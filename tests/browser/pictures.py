@@ -71,7 +71,7 @@ async def _take_all(page: Page, directory: Path) -> None:
 async def _take(lab: Commands, directory: Path | None) -> None:
     async with a_browser() as browser:
         page = await browser.page()
-        await page.go(lab.swarmlet("dashboard").strip())
+        await page.go(lab.swarmlet("dashboard", node="manager1").strip())
         await page.sees("unknown key")
         if directory is not None:
             await page.call("Page.addScriptToEvaluateOnNewDocument", source=AN_HOUR)
@@ -86,7 +86,30 @@ async def _take(lab: Commands, directory: Path | None) -> None:
             await page.sees(text)
             await page.until("!document.querySelector('.figures')?.innerText.includes('…')")
             await page.until("!document.querySelector('.plot') || document.querySelector('tbody .bar')")
+            await page.run("document.querySelector('.plots')?.scrollIntoView({block: 'nearest'})")
             await page.picture(PICTURES / f"{name}.png")
+        await _take_of_changes(lab, page, origin)
+
+
+async def _take_of_changes(lab: Commands, page: Page, origin: str) -> None:
+    """An update whose third task never gets healthy, and then the loss of a manager."""
+    await page.show_as(width=1280, height=800, scale=1.5)
+    lab.swarmlet("service", "rm", "payments")
+    check = ("--health-cmd", "test $SLOT -le 2", "--env-add", "SLOT={{.Task.Slot}}")
+    update = ("service", "update", "--detach", "--no-resolve-image", "--health-interval", "1s")
+    lab.swarmlet(*update, *check, "--health-retries", "1000", "--image", "shop/cart:2.0", "shop_cart")
+    await page.go(f"{origin}/services/shop_cart")
+    await page.sees("shop_cart.3 on")
+    await page.sees("waits for its health check")
+    await page.picture(PICTURES / "update.png")
+    lab.swarmlet("service", "rm", "shop_cart")
+    lab.create("shop_db", "--constraint", "node.hostname==manager3", "postgres:17", "sleep", "3600")
+    lab.lab("kill", "manager3")
+    await page.go(origin)
+    await page.sees("shop_db does not run")
+    await page.sees("Moved:")
+    await page.until("!document.querySelector('.figures')?.innerText.includes('…')")
+    await page.picture(PICTURES / "failover.png")
 
 
 def main() -> None:

@@ -307,6 +307,18 @@ async def test_a_node_does_not_show_the_failure_of_a_slot_that_runs_elsewhere(br
             await page.sees("no such image")
 
 
+async def test_a_task_that_was_killed_as_unhealthy_is_not_said_to_lack_memory(browser: Browser) -> None:
+    service = a_service("web")
+    task = a_task(service, 1, pb.TASK_STATE_FAILED, desired=pb.TASK_STATE_SHUTDOWN, node_id="one")
+    task.status.err, task.status.container_status.exit_code = "task: unhealthy", 137
+    async with the_pages(a_cluster(), service, task) as pages, visiting(browser, pages) as page:
+        await page.go(f"{pages.origin}/services/web")
+
+        reason = await page.until("document.querySelector('table[aria-label=Tasks] .reason')?.innerText")
+
+        assert reason == "task: unhealthy"
+
+
 async def test_a_stack_shows_its_volumes_its_files_and_a_migration_that_is_done(browser: Browser) -> None:
     node, labels = a_node("one"), {STACK_LABEL: "shop"}
     node.description.volumes.names.append("shop_data")

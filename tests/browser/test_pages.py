@@ -309,7 +309,7 @@ async def test_a_held_update_is_shown_and_promoted(browser: Browser, lab: Comman
         await page.sees("1 of 2 tasks on the new revision")
         await page.click("Promote")
         await page.click("Promote", within="dialog")
-        await page.until("!document.querySelector('[aria-label=Canary]')")
+        await page.until("!document.querySelector('#main').innerText.includes('waits to be promoted')")
 
     lab.until(lambda: [task["Image"] for task in lab.tasks("shop")] == ["shop:2"] * 2, "the update")
 
@@ -326,7 +326,8 @@ async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_
 
         lab.lab("kill", "manager3")
 
-        await page.sees("It waits for manager3 to come back")
+        await page.until("document.querySelector('.consequences')?.innerText.includes('pinned does not run')")
+        await page.sees("One thing needs you")
         assert "Roll back" not in await page.run("document.querySelector('.problems').innerText")
         await page.sees("Node manager3 is down")
         await page.click("Node manager3 is down")

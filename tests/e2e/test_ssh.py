@@ -99,7 +99,8 @@ def user():
 def test_commands_share_one_login_and_print_what_they_print_on_the_manager(user):
     before = user.logins()
 
-    for words in (("service", "ls"), ("node", "ls"), ("--stale", "service", "inspect", "web"), ("version",)):
+    listings = (("service", "ls"), ("node", "ls"), ("--stale", "service", "inspect", "web"))
+    for words in (*listings, ("version",), ("status",)):
         assert user.swarmlet("-H", user.url(), *words) == user.lab.swarmlet(*words)
 
     assert user.logins() == before

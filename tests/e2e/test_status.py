@@ -7,6 +7,7 @@ import json
 import pytest
 
 from tests.e2e.conftest import SLEEPER, running_lab
+from tests.released import sources
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -40,3 +41,11 @@ def test_status_names_each_cause_once_and_never_says_that_all_is_well_in_doubt()
 
         assert (found["Current"], found["Problems"][0]["Kind"]) == (False, "majority")
         assert "no leader has confirmed it" in lab.swarmlet("status", fails=True)
+
+
+def test_a_daemon_of_0_5_is_named_as_too_old(daemons, tmp_path) -> None:
+    sources.extract("260df056", tmp_path / "old", "swarmlet")
+    commands = daemons.ready("manager1", build=tmp_path / "old")
+    commands.swarmlet("swarm", "init")
+
+    assert '"swarmlet dashboard" shows them' in commands.swarmlet("status", fails=True)

@@ -8,7 +8,7 @@ import { goOn, other } from "./elsewhere.js";
 import { forgetKey } from "./key.js";
 import { Overview } from "./overview.js";
 import { Service, ServiceList } from "./services.js";
-import { Map_, Node, NodeList } from "./nodes.js";
+import { Node, NodeList } from "./nodes.js";
 import { Logs } from "./logs.js";
 import { EventList } from "./events.js";
 
@@ -20,7 +20,7 @@ const PAGES = {
   stacks: ["Stacks", StackList, "t", Stack],
   routes: ["Routes", lazy("./routes.js")("RouteList"), "r"],
   nodes: ["Nodes", NodeList, "n", Node],
-  map: ["Map", Map_, "m"],
+  map: ["Map", lazy("./map.js")("Map_"), "m"],
   logs: ["Logs", Logs, "l"],
   networks: ["Networks", NetworkList, "w", Network],
   volumes: ["Volumes", volumes("VolumeList"), "v"],

@@ -1,11 +1,12 @@
-// Nodes: all of them, one, and the map of everything that runs.
+// Nodes: all of them, and one.
 
-import { html, useState } from "./vendor/preact.js";
+import { html } from "./vendor/preact.js";
 import { all, named, problemOf, standing, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, count, Facts, Filter, go, href, isThere, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { Ago, Bar, byName, bytes, Facts, failover, Filter, href, matches, Missing, OwnProblem, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { demote, Do, promote, removeNode, setAvailability } from "./changes.js";
 import { TaskTable } from "./services.js";
 
+const Moves = failover("Moves");
 const NodeVolumes = volumes("NodeVolumes");
 
 const manager = (row) => standing.value?.managers.find((each) => each.id === row.id);
@@ -63,7 +64,7 @@ export function Node({ name }) {
         ${row.availability === "active" && html`<${Do} act=${() => setAvailability(row, "pause")}>Pause<//>`}
         ${row.role === "worker" ? html`<${Do} act=${() => promote(row)}>Promote<//>` : html`<${Do} act=${() => demote(row)}>Demote<//>`}
         <${Do} act=${() => removeNode(row)}>Remove<//>`} />
-    ${found && html`<section class="problem ${found.severity}" aria-label="Problem"><div><h2><${State} is="bad">${found.title}<//></h2><p class="reason">${found.reason}</p></div></section>`}
+    ${found && html`<${OwnProblem} of=${found} />`}
     <${Facts} of=${[
       ["Address", row.address],
       ["CPUs", row.cpus],
@@ -76,62 +77,8 @@ export function Node({ name }) {
       ["Overlay networks", row.overlays],
       ["Changed", html`<${Ago} at=${row.since} />`],
     ]} />
+    <${Moves} node=${row} />
     <${Plots} kind="node" row=${row} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${tasks} by="node" /></section>
     <${NodeVolumes} node=${row} />`;
-}
-
-// ---- the map
-
-const DENSE_NODES = 40;
-/** For how many names a card has room: of tasks, or else of their services. */
-const roomFor = (nodes) => (nodes > DENSE_NODES ? 0 : nodes > 10 ? 14 : 40);
-const TASK_NAMES = 14;
-
-/** One node's tasks as squares, with names where there is room. Drawn again only when they change: a map has thousands. */
-function drawn(rows, chosen, room) {
-  const tasks = rows.filter(isThere).sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : a.slot - b.slot));
-  const here = (name) => (!chosen ? "" : name === chosen ? "chosen" : "faded");
-  const nameOf = (task) => (task.slot ? `${task.name}.${task.oneOff ?? task.slot}` : task.name);
-  const square = (task) =>
-    html`<i key=${task.id} class="task ${task.state === "running" ? "" : "wait"} ${here(task.name)}" data-service=${task.name} title="${nameOf(task)}, ${task.state}"></i>`;
-  const groups = new Map();
-  for (const task of room ? tasks : []) {
-    const name = tasks.length <= TASK_NAMES ? nameOf(task) : task.name;
-    groups.set(name, [...(groups.get(name) ?? []), task]);
-  }
-  if (!room || groups.size > room) return { number: tasks.length, tasks: html`<div class="tasks" aria-hidden="true">${tasks.map(square)}</div>` };
-  const line = ([name, own]) => html`<li key=${name} class=${here(own[0].name)}><a href=${href("services", own[0].name)} title=${name}>${name}</a>
-    <span class="tasks" role="img" aria-label="${own.filter((task) => task.state === "running").length} running">${own.map(square)}</span></li>`;
-  return { number: tasks.length, tasks: html`<ul class="named">${[...groups].map(line)}</ul>` };
-}
-
-const cards = new Map();
-function Card({ row, chosen, room }) {
-  const { turn, rows } = tasksOf("node", row.id);
-  const known = cards.get(row.id);
-  const key = `${turn}/${chosen}/${room}`;
-  const found = known?.key === key ? known : { key, ...drawn([...rows.values()], chosen, room) };
-  cards.set(row.id, found);
-  const is = row.state !== "ready" ? "down" : row.availability !== "active" ? "closed" : "";
-  return html`<li class="card ${is}">
-    <a href=${href("nodes", row)}>${row.name}</a>
-    <small>${is ? html`<${NodeState} row=${row} />` : count(found.number, "task")}</small>
-    ${found.tasks}</li>`;
-}
-
-export function Map_() {
-  const [chosen, choose] = useQuery("service");
-  const [pointed, point] = useState("");
-  const services = [...all("service").values()].sort(byName);
-  const nodes = [...all("node").values()].sort(byName);
-  const isDense = nodes.length > DENSE_NODES;
-  const of = (event) => event.target.dataset?.service ?? "";
-  return html`<${Page} title="Map" about="Each square is a task, which is one replica of a service. An empty square does not run yet. Choose a service to see where it runs." />
-    <div class="tools"><select aria-label="Show the tasks of" value=${chosen} onChange=${(event) => choose(event.target.value)}>
-        <option value="">All services</option>${services.map((row) => html`<option value=${row.name}>${row.name}</option>`)}</select>
-      <span class="quiet" aria-hidden="true">${pointed || chosen || count(nodes.length, "node")}</span></div>
-    <ul class="map ${isDense ? "dense" : ""}" onMouseOver=${(event) => point(of(event))} onMouseLeave=${() => point("")}
-      onClick=${(event) => of(event) && go(href("services", of(event)))}>
-      ${nodes.map((row) => html`<${Card} key=${row.id} row=${row} chosen=${chosen} room=${roomFor(nodes.length)} />`)}</ul>`;
 }

@@ -1,19 +1,13 @@
 // The first page: what needs a person now, worst first, or that nothing does.
 
 import { html } from "./vendor/preact.js";
-import { all, nameOf, problems, standing } from "./state.js";
-import { Ago, bytes, count, href, Image, Mark, Page, State, useUse } from "./parts.js";
+import { all, line, nameOf, problems, standing } from "./state.js";
+import { Ago, bytes, count, failover, href, Image, LEVEL, Mark, Outcome, Page, useUse } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, rollBack, setAvailability } from "./changes.js";
 import { Events } from "./events.js";
 import { LastWords } from "./logs.js";
 
-const LEVEL = { critical: "bad", warning: "warn" };
-
-function Consequence({ of }) {
-  const service = all("service").get(of.id);
-  return html`<li><${State} is=${LEVEL[of.severity]}>${service ? html`<a href=${href("services", service)}>${of.title}</a>` : of.title}<//>
-    ${of.reason && html`<p class="reason">${of.reason}</p>`}${of.advice && html`<p>${of.advice}</p>`}</li>`;
-}
+const MovedAway = failover("MovedAway");
 
 // The swarm remembers only a service's last few tasks, so its failures may have begun earlier than is known.
 function Problem({ of }) {
@@ -29,8 +23,8 @@ function Problem({ of }) {
         ${of.facts?.tasks > 0 && html` · ${count(of.facts.tasks, "task")} last ran there`}</p>
       ${of.reason && html`<p class="reason">${of.reason}</p>`}
       ${of.facts?.task && html`<${LastWords} task=${of.facts.task} />`}
-      ${of.consequences && html`<ul class="consequences" aria-label="Consequences">${of.consequences.map((each) => html`<${Consequence} key=${each.kind + each.id} of=${each} />`)}</ul>`}
-      ${of.advice && html`<p>${of.advice}</p>`}
+      ${node && of.kind === "node" && html`<${MovedAway} node=${node} />`}
+      <${Outcome} of=${of} />
     </div>
     <div class="actions">
       ${service && html`<a class="button" href="/logs?of=${encodeURIComponent(service.name)}">Logs</a>
@@ -68,11 +62,13 @@ function Facts() {
 export function Overview() {
   const found = problems.value;
   const isLost = standing.value && !standing.value.leader;
-  const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : "All is well";
+  const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : line.value.up ? "All is well" : "All was well";
+  const isComplete = [...all("service").values()].every((row) => row.iteration != null || row.running + row.completed >= row.wanted);
+  const calm = `${isComplete ? "Every service has its tasks" : "Some tasks are on their way"}, no node is down, and the managers agree.`;
   if (!all("node").size && !found.length)
     return html`<${Page} title="Nothing to show yet" /><p class="empty">This node is not a manager of a swarm. Create a swarm with <code>swarmlet swarm init</code>, or open the dashboard of a manager.</p>`;
   return html`<${Page} title=${title}
-      about=${found.length ? "" : "Every service has its tasks, every node answers, and the managers agree."} />
+      about=${found.length ? "" : calm} />
     ${found.length > 0 && html`<ol class="problems">${found.map((each) => html`<${Problem} key=${each.kind + each.id} of=${each} />`)}</ol>`}
     <${Facts} />
     ${!all("service").size && !isLost && html`<section><h2>Nothing runs here yet</h2><${Command} line=${FIRST_SERVICE} /></section>`}

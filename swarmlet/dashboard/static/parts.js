@@ -216,9 +216,25 @@ export function lazy(path, meanwhile) {
   };
 }
 export const volumes = lazy("./volumes.js");
+export const failover = lazy("./failover.js");
 // Their room is kept, or the tasks would move away from under the pointer.
 export const Plots = lazy("./plots.js", () => html`<section aria-busy="true"><div class="heading"><h2>Last hour</h2></div>
   <div class="plots"><div class="plot"></div><div class="plot"></div></div></section>`)("Plots");
+
+export const LEVEL = { critical: "bad", warning: "warn" };
+
+const Consequences = failover("Consequences");
+
+/** What follows from a problem, and what to do about it. */
+export const Outcome = ({ of }) => html`
+  ${of.consequences && html`<${Consequences} of=${of.consequences} />`}
+  ${of.advice && html`<p class="advice">${of.advice}</p>`}`;
+
+/** The problem of the service or node whose page this is. */
+export const OwnProblem = ({ of }) =>
+  html`<section class="problem ${of.severity} of-${of.kind}" aria-label="Problem"><div><h2><${State} is=${LEVEL[of.severity]}>${of.title}<//></h2>
+    ${of.reason && html`<p class="reason">${of.reason}</p>`}
+    ${of.cause && html`<p class="advice">The cause: <a href="/">${of.cause.title}</a>.</p>`}<${Outcome} of=${of} /></div></section>`;
 
 export function Missing({ noun, name }) {
   return html`<${Page} title=${name}><p class="empty">There is no ${noun} with this name.</p><//>`;

@@ -2,18 +2,19 @@
 
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problemOf, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, clock, configFacts, count, Facts, Filter, href, Image, image, lazy, matches, Missing, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { Ago, Bar, byName, bytes, clock, configFacts, count, Facts, failover, Filter, href, Image, image, lazy, LEVEL, matches, Missing, OwnProblem, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, mayShell, promoteService, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
 
 const ServiceRoutes = lazy("./routes.js")("ServiceRoutes");
 const ServiceVolumes = volumes("ServiceVolumes");
+const Rollout = lazy("./rollout.js")("Rollout");
+const Moves = failover("Moves");
 const History = lazy("./history.js")("History");
 
 const GONE = new Set(["shutdown", "remove", "failed", "rejected", "orphaned"]);
 const FAILED = new Set(["failed", "rejected", "orphaned"]);
 
-const LEVEL = { critical: "bad", warning: "warn" };
 
 /** How a service is, in a word and a mark. */
 export function ServiceState({ row }) {
@@ -29,20 +30,15 @@ export function ServiceState({ row }) {
 export function UpdateState({ row }) {
   const { state, completed } = row.update;
   if (!state || state === "completed") return html`<span class="quiet"><${Ago} at=${completed || row.updated} /></span>`;
-  return html`<span>${state === "held" ? "waits to be promoted" : state.replaceAll("_", " ")}</span>`;
+  return html`<span>${state === "held" ? "waits to be promoted" : state.replaceAll("_", " ")}</span>
+    ${row.rollout && html`<small class="block">${row.rollout.healthy} of ${row.wanted} new and healthy</small>`}`;
 }
 
 /** The message of an update says either its state in other words, or why it is being rolled back. */
 function UpdateMessage({ state, message }) {
-  const text = { updating: "in progress", rollback_started: "being rolled back", rollback_completed: "rolled back" }[state];
+  const text = { rollback_completed: "rolled back" }[state];
   const isReason = !/^(update|rollback) (in progress|completed)$/.test(message);
   return html`${text ?? state.replaceAll("_", " ")} <span class="quiet">${isReason && message}</span>`;
-}
-
-/** An update that waits for somebody to judge its canaries. */
-function Hold({ row }) {
-  return html`<section class="problem of-service" aria-label="Canary"><div><h2><${State} is="wait">The update waits to be promoted<//></h2>
-    <p class="reason">${row.update.message}</p></div></section>`;
 }
 
 const ports = (row) =>
@@ -85,9 +81,14 @@ export function ServiceList() {
 
 export function TaskState({ task }) {
   const is = task.state === "running" ? (GONE.has(task.desired) ? "wait" : "ok") : FAILED.has(task.state) ? "bad" : GONE.has(task.state) || task.state === "complete" ? "off" : "wait";
-  const word = task.state === "running" && GONE.has(task.desired) ? "stopping" : task.state;
+  // Nobody knows whether a task on a lost node still runs, and it has not been told to stop.
+  const isLost = task.lostAt && all("node").get(task.node)?.state !== "ready";
+  const word = task.state === "running" && GONE.has(task.desired) ? (isLost ? "lost" : "stopping") : task.state;
   return html`<${State} is=${is}>${word}<//>`;
 }
+
+/** Whether a task is old or new, while an update is under way. */
+const Revision = ({ task }) => task.revision && html`<span class="tag ${task.revision}">${task.revision}</span>`;
 
 // A signal's number tells no cause. Where the node knows one, such as a lack of memory, the task's error has it.
 const SIGNALS = { 134: "aborted", 137: "killed", 139: "crashed", 143: "terminated" };
@@ -134,7 +135,7 @@ export function TaskTable({ of, rows, by }) {
   return html`<${Table} label="Tasks" rows=${found} empty="No task runs here."
     columns=${[
       // On its own page a service's name says nothing new.
-      ["Task", (row) => (by === "node" ? row.name : row.task.oneOff || row.task.slot || row.name)],
+      ["Task", (row) => html`${by === "node" ? row.name : row.task.oneOff || row.task.slot || row.name} <${Revision} task=${row.task} />`],
       ["State", ({ task }) => html`<${TaskState} task=${task} /> <small class="inline"><${Ago} at=${task.since} bare /></small>`],
       by === "node"
         ? ["Image", ({ task }) => html`<${Image} name=${task.image} />`, "wide"]
@@ -158,7 +159,7 @@ export function TaskTable({ of, rows, by }) {
       const waits = task.waits * 1000 > Date.now() && `Starts again at ${clock(task.waits)}`;
       return html`${reason}${last && html`<${Reason} task=${last} />`}${waits && html`<p class="quiet">${waits}</p>`}
         ${open.has(id) && html`<ol class="history">${before.map((each) => html`<li key=${each.id}>
-          <${TaskState} task=${each} /> <time>${clock(each.since)}</time> on ${nameOf("node", each.node ?? "no node")}, <${Image} name=${each.image} />
+          <${TaskState} task=${each} /> <${Revision} task=${each} /> <time>${clock(each.since)}</time> on ${nameOf("node", each.node ?? "no node")}, <${Image} name=${each.image} />
           <a href="/logs?task=${each.id}">Logs</a><${Reason} task=${each} /></li>`)}</ol>`}`;
     }} />
     ${ended.length > 0 && html`<button class="plain more" aria-expanded=${showsEnded} onClick=${() => showEnded(!showsEnded)}>
@@ -200,9 +201,8 @@ export function Service({ name }) {
         <${Do} act=${() => restart(row)}>Restart<//>
         ${isUneven(row, rows.values()) && html`<${Do} act=${() => rebalance(row)}>Rebalance<//>`}
         ${!row.isRouter && html`<${Do} act=${() => removeService(row)}>Remove<//>`}`} />
-    ${found && html`<section class="problem ${found.severity} of-service" aria-label="Problem"><div><h2><${State} is=${LEVEL[found.severity]}>${found.title}<//></h2>
-      ${found.reason && html`<p class="reason">${found.reason}</p>`}</div></section>`}
-    ${row.update.state === "held" && html`<${Hold} row=${row} />`}
+    ${found && html`<${OwnProblem} of=${found} />`}
+    ${(row.rollout || row.budgetWait) && html`<${Rollout} row=${row} />`}
     ${row.update.output && html`<section><h2>Output of pre_start</h2><pre tabindex="0">${row.update.output}</pre></section>`}
     <${Facts} of=${[
       ["Mode", row.mode === "replicated" ? "" : row.mode],
@@ -217,11 +217,12 @@ export function Service({ name }) {
       ["Schedule", row.schedule],
       ["Next run", row.nextRun > 0 && clock(row.nextRun)],
       ["Autoscaler", row.autoscale],
-      ["Update", !found && row.update.state !== "held" && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
+      ["Update", !found && !row.rollout && row.update.state && html`<${UpdateMessage} ...${row.update} />`],
     ]} />
     ${(row.isRouter || row.routes.length > 0) && html`<${ServiceRoutes} service=${row} />`}
-    <${Plots} kind="service" row=${row} />
+    <${Moves} service=${row} />
     <section><h2>Tasks</h2><${TaskTable} of=${row.id} rows=${[...rows.values()]} /></section>
+    <${Plots} kind="service" row=${row} />
     <${ServiceVolumes} service=${row} tasks=${[...rows.values()]} />
     <section><div class="heading"><h2>Logs</h2><a href="/logs?of=${encodeURIComponent(row.name)}">Search and download</a></div>
       <${Lines} of=${row.id} tail=${50} small /></section>

@@ -283,6 +283,8 @@ def service_problem(service: Row, health: Health, now: float) -> Problem | None:
             reported.append(health.reason)
         if health.wait_reason:
             reported.append(f"A task {health.wait_reason}.")
+        if (wait := service["budgetWait"]) and wait["isStalled"]:
+            reported.append(f"{wait['reason']}.")
         undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
         return Problem(
             severity,

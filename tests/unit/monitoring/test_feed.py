@@ -8,9 +8,16 @@ import time
 from collections.abc import AsyncGenerator
 from typing import Any
 
+import pytest
+
 from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
+from swarmlet.control import watch
+from swarmlet.control.interface import CallOptions
+from swarmlet.control.not_manager import MANAGER_NOT_READY, NotManagerControl
 from swarmlet.dashboard import websocket
 from swarmlet.monitoring import feed
+from swarmlet.monitoring.report import report
 from swarmlet.monitoring.view_model import ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
@@ -70,6 +77,7 @@ async def test_a_reader_who_is_too_slow_gets_a_new_snapshot_and_no_queue(monkeyp
 
 
 async def test_the_first_frame_has_the_whole_cluster(monkeypatch) -> None:
+    monkeypatch.setattr(watch, "RESPONSE_BYTES_MAX", 300)
     monkeypatch.setattr(feed, "EVENTS_AT_ONCE", 1)
     monkeypatch.setattr(feed, "COMBINED_SECONDS", 0)
     service = a_service("web", replicas=20)
@@ -83,6 +91,28 @@ async def test_the_first_frame_has_the_whole_cluster(monkeypatch) -> None:
         assert (len(first["set"]["task"]), first["problems"]) == (20, [])
         await frames.aclose()
         await source.stop()
+
+
+async def test_a_report_judges_the_whole_cluster_also_if_that_comes_in_parts(monkeypatch) -> None:
+    monkeypatch.setattr(watch, "RESPONSE_BYTES_MAX", 1)
+    service = a_service("web", replicas=20)
+    tasks = [a_task(service, slot, pb.TASK_STATE_RUNNING, node_id="one") for slot in range(1, 21)]
+    async with the_pages(service, *tasks) as pages:
+        found = await report(pages.node, CallOptions())
+
+    assert found == pb.ListProblemsResponse(is_current=True, wanted_tasks=20, running_tasks=20)
+
+
+async def test_a_manager_that_cannot_confirm_its_state_with_its_leader_reports_nothing(monkeypatch) -> None:
+    async with the_pages() as pages:
+        control = pages.node.control
+        lagging = NotManagerControl(MANAGER_NOT_READY)
+        monkeypatch.setattr(
+            pages.node, "control", lambda options: control() if options.may_be_stale else lagging
+        )
+
+        with pytest.raises(Unavailable):
+            await report(pages.node, CallOptions())
 
 
 async def test_markup_in_names_and_errors_stays_text() -> None:

@@ -209,6 +209,14 @@ def test_a_paused_update_is_named_with_what_failed() -> None:
     )
 
 
+def test_a_missing_replica_that_holds_an_update_up_is_one_problem() -> None:
+    service = a_service("etcd", replicas=2)
+    service.budget_wait.reason, service.budget_wait.is_stalled = "etcd.2 keeps running", True
+    tasks = [a_row(service, "failed", error="exit 1", desired="shutdown"), a_row(service, "running", slot=2)]
+
+    assert judged(service, *tasks) == (WARNING, "etcd has 1 of 2 running", "exit 1\netcd.2 keeps running.")
+
+
 def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> None:
     service = a_service("web")
     old = [a_row(service, "failed", error="exit 1", desired="shutdown", version=0) for _ in range(5)]

@@ -1,0 +1,83 @@
+"""What pages are told of a rolling update."""
+
+from __future__ import annotations
+
+import json
+from copy import deepcopy
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.monitoring.view_model import ViewModel
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node, a_service, a_task
+
+NODE = a_node("one")
+BEFORE = a_service("web", replicas=2)
+
+
+def updating(image="image:2", state=pb.UPDATE_STATE_UPDATING):
+    service = deepcopy(BEFORE)
+    service.spec.task_template.container_spec.image = image
+    service.spec_version.index += 1
+    service.update_status.state = state
+    return service
+
+
+def task_of(service, slot, state=pb.TASK_STATE_RUNNING, *, error="", wait="", node=NODE.id):
+    task = a_task(service, slot, state, id=f"{service.spec_version.index}.{slot}", node_id=node)
+    task.status.err, task.status.wait_reason = error, wait
+    return task
+
+
+def told(view_model, *objects):
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
+    return json.loads(f"{{{view_model.changes(NOW.timestamp())}}}")["set"]
+
+
+def rollout_of(service, *tasks):
+    return told(ViewModel(), NODE, service, *tasks)["service"][0]["rollout"]
+
+
+@pytest.mark.parametrize(
+    ("state", "more", "wait"),
+    [
+        (pb.TASK_STATE_PENDING, {"node": "", "error": "no room"}, "web.1 has no node yet: no room"),
+        (pb.TASK_STATE_PREPARING, {}, "web.1 on one is being prepared: its image may have to be pulled."),
+        (pb.TASK_STATE_READY, {}, "web.1 on one starts when the old task has stopped."),
+        (pb.TASK_STATE_STARTING, {"wait": "waits for a writer"}, "web.1 on one waits for a writer."),
+    ],
+)
+def test_an_update_waits_for_its_new_task(state, more, wait):
+    service = updating()
+
+    found = rollout_of(service, task_of(BEFORE, 1), task_of(BEFORE, 2), task_of(service, 1, state, **more))
+
+    assert found == {"old": 2, "new": 1, "healthy": 0, "failed": 0, "waits": [wait]}
+
+
+def test_a_task_is_new_if_the_orchestrator_would_not_replace_it():
+    service = updating(BEFORE.spec.task_template.container_spec.image)
+    service.spec.task_template.placement.constraints.append("node.hostname==one")
+
+    found = rollout_of(service, task_of(BEFORE, 1), task_of(BEFORE, 2, node="another"))
+
+    assert (found["old"], found["healthy"]) == (1, 1)
+
+
+def test_an_old_task_on_a_lost_node_is_not_counted_as_running():
+    lost = task_of(BEFORE, 1)
+    lost.node_lost_at.FromDatetime(NOW)
+
+    assert rollout_of(updating(), lost, task_of(BEFORE, 2))["old"] == 1
+
+
+def test_tasks_are_marked_while_an_update_is_under_way_and_no_longer():
+    view_model = ViewModel()
+    told(view_model, NODE, BEFORE, task_of(BEFORE, 1))
+
+    during = told(view_model, updating())
+    after = told(view_model, updating(state=pb.UPDATE_STATE_COMPLETED))
+
+    assert [task["revision"] for task in during["task"]] == ["old"]
+    assert (after["service"][0]["rollout"], after["task"][0]["revision"]) == (None, None)
