@@ -19,6 +19,8 @@ from swarmlet.util.files import replace_file
 SSH_CONFIG = "ssh_config"
 _USER_KEY, _HOST_KEY = "user_key", "host_key"
 _HOST_ALIAS = "swarmlet-lab"
+_SYSTEMD_SETTINGS = "[Manager]\nDefaultDeviceTimeoutSec=15min\nDefaultTimeoutStartSec=15min\n"
+"""Emulated machines that boot together on a busy host may not find their disks in systemd's 90 s."""
 
 
 def write_ssh_files(shared: Path) -> None:
@@ -68,6 +70,7 @@ def write(directory: Path, node: NodeLayout, *, mac: str, shared: Path) -> None:
             {"path": "/etc/default/swarmlet", "content": f'SWARMLET_OPTIONS="{flags}"\n'},
             # Logins would wait for a neighbour to answer for the client's name.
             {"path": "/etc/systemd/resolved.conf.d/lab.conf", "content": "[Resolve]\nLLMNR=no\n"},
+            {"path": "/etc/systemd/system.conf.d/lab.conf", "content": _SYSTEMD_SETTINGS},
         ],
     }
     meta_data = {"instance-id": f"lab-{secrets.token_hex(8)}", "local-hostname": node.name}
