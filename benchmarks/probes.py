@@ -21,7 +21,7 @@ from benchmarks.harness import Report, require, run
 from swarmlet.api import pb
 from swarmlet.lab import hosts
 from swarmlet.network.netlink.namespaces import Namespace
-from swarmlet.network.overlay.path_probes import PathProbes, Source
+from swarmlet.network.path_probes import PathProbes, Source
 from swarmlet.network.reachability import NodePath, Reachability
 from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import cancel

@@ -33,7 +33,7 @@ from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
-from swarmlet.network.overlay.path_probes import PathProbes, Source
+from swarmlet.network.path_probes import PathProbes, Source
 from swarmlet.network.plugin.address_book import AddressBook
 from swarmlet.network.plugin.driver import OverlayDriver
 from swarmlet.network.plugin.ipam import install_spec, remove_spec

@@ -66,7 +66,8 @@ class PathLab(RouterLab):
 
     def assert_avoided_and_named(self, asks, protocol):
         for ask in asks:
-            assert [ask(node) for node in NODES] == [set(OTHERS), set(OTHERS), {AFFECTED}]
+            answers = [ask(node) for node in NODES]
+            assert answers == [set(OTHERS), set(OTHERS), {AFFECTED}], f"{ask}: {answers}"
         cause = f"Packets of {protocol} do not pass between {AFFECTED} and {', '.join(OTHERS)},"
         self.until(lambda: cause in self.status(is_well=False), "status names the path")
         assert self.status(is_well=False).count("Cause:") == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from swarmlet.network.overlay.path_probes import WAITS_SECONDS
+from swarmlet.network.path_probes import WAITS_SECONDS
 from tests.sim.network import Network
 
 
