@@ -6,7 +6,6 @@ Each program runs twice: as one service, and as one service for each member.
 import re
 import shlex
 import time
-from contextlib import contextmanager
 from copy import deepcopy
 from unittest import mock
 
@@ -24,7 +23,7 @@ from tests.examples.story import NODES
 
 pytestmark = [pytest.mark.slow, pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(3600)]
 
-CRASH_SECONDS = 25
+CRASH_SECONDS, GAP_SECONDS = 25, 8
 NATS = (
     "nats-server --jetstream --store_dir /data --http_port 8222 --name $$HOSTNAME --cluster_name c "
     "--cluster nats://0.0.0.0:6222 --routes nats://nats1:6222,nats://nats2:6222,nats://nats3:6222"
@@ -123,6 +122,10 @@ class Programs(story.Example):
         assert result.exit_code == 0 and set(boots.values()) == {1}
         return result.output
 
+    def drain(self, node):
+        self.swarmlet(f"node update --availability drain {node}")
+        self.until(lambda: not self.on(node), "an empty node")
+
     def on(self, node):
         """The names of the members that run on a node."""
         rows = self.lab.rows("node", "ps", "--filter", "desired-state=running", node)
@@ -148,11 +151,11 @@ class Programs(story.Example):
         except members.FAILURES as error:
             raise story.Unanswered(repr(error)) from error
 
-    @contextmanager
-    def act(self, what, fewest=2):
+    def go_through(self, act, fewest):
         """Checks that so many members of each cluster ran at least, none twice, and that no write is lost."""
         since, began = time.time(), time.monotonic()
-        yield
+        what = act.__name__.replace("_", " ")
+        act(self)
         self.wait_until_whole()
         self.wait_for_writes()
         self.runs.read(NODES)
@@ -167,44 +170,58 @@ class Programs(story.Example):
             assert (running, copies, lost) == (fewest, 1, set()), f"{what}: {name}"
 
 
-def live_through(programs):
-    second, last = NODES[1:]
-    with programs.act("an update"):
-        assert "has run for 30s" in programs.release(1)
+def update(programs):
+    assert "has run for 30s" in programs.release(1)
 
-    with programs.act("a release that crashes"):
-        programs.release(2, "--wait-timeout", "60s", crashes=True, fails=True)
-        programs.compose("rollback")
 
-    with programs.act("an update while a member is away"):
-        programs.swarmlet(f"node update --availability drain {last}")
-        programs.until(lambda: not programs.on(last), "an empty node")
-        output = programs.release(3, "--wait-timeout", "20s", fails=True)
-        assert "is back, as at most 1 replica" in output and "To go on anyway" in output
-        programs.wait_for_writes()
-        programs.swarmlet(f"node update --availability active {last}")
+def release_that_crashes(programs):
+    programs.release(2, "--wait-timeout", "50s", crashes=True, fails=True)
+    programs.compose("rollback")
 
-    with programs.act("a new secret"):
-        programs.swarmlet("secret update token -", stdin="second")
 
-    with programs.act("two drains"):
-        programs.swarmlet(f"node update --availability drain {last}")
-        programs.until(lambda: not programs.on(last), "an empty node")
-        output = programs.swarmlet(f"node update --availability drain {second}")
-        assert output.count(f"keeps running on {second}") == len(programs.clusters)
-        programs.wait_for_writes()
-        programs.swarmlet(f"node update --availability active {last}")
-        programs.until(lambda: not programs.on(second), "the second drain")
-        programs.wait_for_writes()
-        programs.swarmlet(f"node update --availability active {second}")
+def update_while_a_member_is_away(programs):
+    programs.drain(NODES[2])
+    output = programs.release(3, "--wait-timeout", "20s", fails=True)
+    assert "is back, as at most 1 replica" in output and "To go on anyway" in output
+    programs.wait_for_writes()
+    programs.swarmlet(f"node update --availability active {NODES[2]}")
 
-    with programs.act("a reboot of all nodes"):
-        assert "has run for 30s" in programs.reboot_all()
 
-    with programs.act("a gap of 8 s", fewest=3):
-        programs.lab.lab("cut", last)
-        time.sleep(8.0)
-        programs.lab.lab("heal", last)
+def new_secret(programs):
+    programs.swarmlet("secret update token -", stdin="second")
+
+
+def two_drains(programs):
+    first, second = NODES[2], NODES[1]
+    programs.drain(first)
+    output = programs.swarmlet(f"node update --availability drain {second}")
+    assert output.count(f"keeps running on {second}") == len(programs.clusters)
+    programs.wait_for_writes()
+    programs.swarmlet(f"node update --availability active {first}")
+    programs.until(lambda: not programs.on(second), "the second drain")
+    programs.wait_for_writes()
+    programs.swarmlet(f"node update --availability active {second}")
+
+
+def reboot_of_all_nodes(programs):
+    assert "has run for 30s" in programs.reboot_all()
+
+
+def gap(programs):
+    programs.lab.lab("cut", NODES[2])
+    time.sleep(GAP_SECONDS)
+    programs.lab.lab("heal", NODES[2])
+
+
+ACTS = (
+    update,
+    release_that_crashes,
+    update_while_a_member_is_away,
+    new_secret,
+    two_drains,
+    reboot_of_all_nodes,
+    gap,
+)
 
 
 def test_no_planned_act_costs_a_quorum_or_a_write(tmp_path):
@@ -220,4 +237,5 @@ def test_no_planned_act_costs_a_quorum_or_a_write(tmp_path):
         programs.install()
         with members.writing(programs.clusters.values()):
             programs.wait_for_writes()
-            live_through(programs)
+            for act in ACTS:
+                programs.go_through(act, fewest=3 if act is gap else 2)
