@@ -161,6 +161,8 @@ class Relay:
             return self._link
         if self._linking is None:
             self._linking = asyncio.create_task(connect())
+            # If all agents have left by then, asyncio would log its failure as an error.
+            self._linking.add_done_callback(lambda task: task.cancelled() or task.exception())
         # All waiting agents share the attempt: one that leaves does not end it.
         return await asyncio.shield(self._linking)
 
