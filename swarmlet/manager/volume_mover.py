@@ -138,7 +138,7 @@ class _Move:
                 await self._store.batch(
                     stop(task.id, self._now())
                     if task.one_off
-                    else replace(PlanContext(view, service, self._now()), task)
+                    else replace(PlanContext(view, service, self._now()), task, ignores_budget=True)
                     for task in users
                     if is_desired_up(task) and (service := view.services.get(task.service_id)) is not None
                 )

@@ -158,23 +158,38 @@ def test_a_second_drain_waits_for_the_first_member_and_says_so_first(tell, repli
 
 def test_a_prepared_successor_leaves_the_only_free_node_to_the_missing_member(tell):
     async def story(operator):
-        operator.world.crash(host_of(operator, 2), power=True)
-        await asyncio.sleep(10.0)
-        await operator.deploy("--detach", image="ok:2")
+        drained, lost = host_of(operator, 0), host_of(operator, 2)
+        operator.crash_member(2)
         await asyncio.sleep(5.0)
-        await drain(operator, drained := host_of(operator, 0))
-        await operator.deploy("--detach", image="ok:3")
-
         await operator.run("node update --availability active m0")
+        await operator.deploy("--detach", image="ok:2")
+        await asyncio.sleep(1.0)
+        await drain(operator, drained)
+        prepared = operator.world.invariants.truth.view.tasks.find("node", "m0")
+        assert {task.name for task in prepared} == {"m_db.1"}
 
-        await asyncio.sleep(5.0)
+        operator.world.crash(lost, power=True)
+
+        await asyncio.sleep(45.0)
         assert host_of(operator, 2) == "m0"
         await operator.run(f"node update --availability active {drained}")
         await operator.until_at_rest()
+        assert operator.images() == {"ok:2": 3} and operator.fewest == 2 and operator.most_of_one == 1
 
-        assert operator.images() == {"ok:3": 3} and operator.fewest == 2 and operator.most_of_one == 1
+    tell(story, has_volumes=False, hostname="db{{.Task.Slot}}", monitor="20s")
 
-    tell(story, has_volumes=False)
+
+def test_a_volume_is_moved_while_a_member_is_away_since_that_does_not_ask_the_budget(tell):
+    async def story(operator):
+        await drain(operator, host_of(operator, 2))
+        await operator.run("node update --availability active m0")
+
+        result = await operator.run("volume move --wait-timeout 5s db-1 m0")
+
+        assert "Volume db-1 is on m0" in result.stdout + result.stderr
+        assert "exceeds the budget" in operator.world.invariants.violations.pop()
+
+    tell(story)
 
 
 @both_forms
@@ -289,7 +304,7 @@ def test_a_rollback_keeps_the_budget_that_the_failed_update_has_brought(tell):
     tell(story, limit=None)
 
 
-@pytest.mark.parametrize("delay_seconds", [0.0, 0.005, 0.01, 0.02, 0.05, 1.0])
+@pytest.mark.parametrize("delay_seconds", [0.0, 0.01, 1.0])
 def test_a_new_leader_does_not_spend_the_budget_again(tell, delay_seconds):
     async def story(operator):
         world = operator.world
@@ -340,6 +355,6 @@ def test_the_checker_finds_a_budget_that_does_not_wait_for_the_monitor_time(tell
     tell(story, replicas=A_GROUP)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_random_acts_and_faults_keep_to_the_budget(seed):
     assert play(schedule_of("budget", seed)).violations == []

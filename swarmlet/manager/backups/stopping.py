@@ -44,7 +44,7 @@ async def stop_service(
         while (service := view.services.get(service_id)) and (active := _active_tasks(view, service_id)):
             context = PlanContext(view, service, now())
             await store.batch(
-                replace(context, task, keep_revision=True, node_id=task.node_id)
+                replace(context, task, keep_revision=True, node_id=task.node_id, ignores_budget=True)
                 for task in active
                 if is_desired_up(task)
             )

@@ -53,11 +53,13 @@ class Budget:
         self._service = service
         self._now = now
         self._wait: pb.BudgetWait | None = None
+        self._is_asked = False
         self.is_set = service.spec.HasField("disruption_budget")
         self.limit = service.spec.disruption_budget.max_unavailable
 
     def allows(self, task: pb.Task) -> bool:
         """Whether the task may be stopped now. The first refusal is kept for `report`."""
+        self._is_asked |= self.is_set and is_running(task)
         wait = self._why_wait(task)
         if self._wait is None:
             self._wait = wait
@@ -75,7 +77,8 @@ class Budget:
 
     def report(self, plan: Plan) -> None:
         """Stores in the service what it waits for. Call it after all of its slots were planned."""
-        if self._wait is not None:
+        if self._is_asked:
+            # Also if the stop was allowed: `spend` may still refuse it.
             plan.requeue_at(self._now + POLL_INTERVAL)
         if self._service.budget_wait != (self._wait or pb.BudgetWait()):
             plan.edits.append(_set_wait(self._service.id, self._wait))
@@ -173,8 +176,7 @@ def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
     if not is_running(task) or _is_lost(tx.view, task):
         return True
     budget = Budget(tx.view, service, now)
-    # The count is of the state before this transaction, so it is good for one stop. The change of the
-    # services has them planned again.
+    # The count is of the state before this transaction, so it is good for one stop.
     is_spent = any(
         tx.get(pb.Service, each.id) is not tx.view.services.get(each.id) for each in budget.members
     )

@@ -7,6 +7,7 @@ and from the service's update status, so that a new leader continues where the o
 stopped. Behaviour and messages are SwarmKit's (manager/orchestrator/update), except for
 slots in which nothing serves: those are replaced at once, before all others, and the
 others wait for them. While the gate is at its canaries (`gate`), only their slots take part.
+A `budget` may keep an old task running for longer.
 """
 
 from __future__ import annotations

@@ -187,13 +187,14 @@ def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTa
 
 @edit
 def retire(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
-    """Takes a task out of its slot, unless its budget keeps it.
-
-    One on a node that is down may return: see `manager.returning_tasks`.
-    """
+    """Takes a task out of its slot, unless its budget keeps it."""
     task = tx.get(pb.Task, planned.id)
-    if task is None or task.desired_state >= pb.TASK_STATE_SHUTDOWN or not budget.spend(tx, task, s.now):
-        return
+    if task is not None and task.desired_state < pb.TASK_STATE_SHUTDOWN and budget.spend(tx, task, s.now):
+        _take_out(tx, s, task)
+
+
+def _take_out(tx: Transaction, s: PlanContext, task: pb.Task) -> None:
+    """A task on a node that is down may return: see `manager.returning_tasks`."""
     node = s.node(task.node_id)
     is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
     may_run = is_occupying(task) and task.desired_state != pb.TASK_STATE_READY
@@ -218,6 +219,7 @@ def replace(
     keep_revision: bool = False,
     is_canary: bool = False,
     stop_old: bool = True,
+    ignores_budget: bool = False,
     waits_for: str = "",
     node_id: str = "",
     like: pb.Task | None = None,
@@ -227,7 +229,8 @@ def replace(
     With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
     the moment; so it has while a gate holds that one back, unless it `is_canary`. `waits_for` is the id of
     the task that has to stop before it starts: see `Task.takes_place_of`. `like` is a task whose revision
-    it gets instead, and `node_id` the node that it must run on.
+    it gets instead, and `node_id` the node that it must run on. It `ignores_budget` for a user who has
+    asked for this very stop, as for a backup.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
@@ -241,10 +244,9 @@ def replace(
         if not is_desired_up(current) or tx.fills(slot_key(current)):
             return
         if stop_old:
-            retire(s, current)(tx)
-            if is_desired_up(tx.get(pb.Task, old.id) or current):
-                # Its budget keeps it.
+            if not (ignores_budget or budget.spend(tx, current, s.now)):
                 return
+            _take_out(tx, s, current)
     elif not slot_is_free(tx, old.service_id, old.slot, old.node_id):
         return
     known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))
