@@ -32,6 +32,7 @@ services:
     deploy:
       <<: *apart
       labels: {swarmlet.no-backup: /var/lib/postgresql/data}  # Patroni fills an empty etcd again
+    x-swarmlet: {max_unavailable: 1}
 
   db:
     <<: *member
@@ -61,6 +62,7 @@ services:
         https://localhost:8008/readiness && touch /tmp/up; }
     stop_grace_period: 1m
     x-swarmlet:
+      max_unavailable: 1
       backup:
         cron: "0 3 * * *"
         command: pg_dump --clean --if-exists "host=db1,db2,db3 dbname=app target_session_attrs=primary connect_timeout=2"
