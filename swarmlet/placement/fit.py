@@ -21,7 +21,9 @@ class Room(IntEnum):
     """How well tasks that must share a node fit there; more is better."""
 
     ONE_BY_ONE = 0
+    """The node is large enough for each, but not for all at once."""
     WHEN_EMPTY = 1
+    """All would fit without the node's other tasks."""
     NOW = 2
 
 
