@@ -5,12 +5,15 @@ services:
     build: image
     image: etcd-member
     hostname: "etcd{{.Task.Slot}}"
+    command:
+      - sh
+      - -c
+      - >-
+        exec etcd --name $$HOSTNAME --initial-advertise-peer-urls http://$$HOSTNAME:2380
+        --advertise-client-urls http://$$HOSTNAME:2379
     environment:
-      ETCD_NAME: "etcd{{.Task.Slot}}"
       ETCD_DATA_DIR: /data/etcd
       ETCD_INITIAL_CLUSTER: etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
-      ETCD_INITIAL_ADVERTISE_PEER_URLS: "http://etcd{{.Task.Slot}}:2380"
-      ETCD_ADVERTISE_CLIENT_URLS: "http://etcd{{.Task.Slot}}:2379"
       ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
       ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     volumes: ["data:/data"]

@@ -44,7 +44,7 @@ class Programs(story.Example):
 
     def install(self):
         """Adds the other three clusters to the example's file, with a secret and ports for the clients."""
-        etcd = self.file["services"]["etcd"] | {"command": ["sh", "-c", "exec etcd"], "secrets": ["token"]}
+        etcd = self.file["services"]["etcd"] | {"secrets": ["token"]}
         nats = etcd | {
             "hostname": "nats{{.Task.Slot}}",
             "environment": {},

@@ -1,3 +1,2 @@
 FROM debian:13-slim
 RUN apt-get update && apt-get install -y --no-install-recommends etcd-server etcd-client && rm -rf /var/lib/apt/lists/*
-CMD ["etcd"]
