@@ -66,7 +66,10 @@ class VmLab(ClusterView):
             raise InvalidArgument("--address does not apply to virtual machines")
         machine = self.machine(name)
         was_on = bool(await asyncio.to_thread(machine.pids))
-        await asyncio.to_thread(self._running if was_on else self._power_on, name)
+        if was_on:
+            await asyncio.to_thread(self._running, name)
+        else:
+            await asyncio.to_thread(self._power_on, name)
         await machine.await_boot()
         if was_on and await asyncio.to_thread(machine.run, _START_UNLESS_ACTIVE):
             raise FailedPrecondition(f"{name} is running already")

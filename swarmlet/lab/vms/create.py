@@ -32,6 +32,7 @@ _EMULATED_ATTEMPTS = 4
 """The installer's timeouts are for real processors, and it continues where it stopped."""
 # An emulated node that starts a container may not answer for seconds, and is not lost for that.
 _EMULATED_SWARM_FLAGS = ("--election-timeout", "10s", "--dispatcher-heartbeat", "10s")
+_LOGIN_TIMEOUT_SECONDS = 10
 _ERROR_LINES = 12
 
 _GENERALIZE = """
@@ -110,18 +111,24 @@ class _Setup:
             self._install(image, base)
             disks.keep(base, cached)
         self._say(f"Booting {counted(len(self._machines), 'machine')}")
+        # First, so that commands share its connections: each login starts a service manager for root.
+        self._lab.start_forwarder()
         self._boot(self._machines, base)
         for machine in self._machines:
             machine.run(_FINISH)
-        self._lab.start_forwarder()
         self._form_swarm()
 
     def _write_shared_files(self) -> None:
         programs = self._shared / "bin"
         programs.mkdir(parents=True)
         seed.write_ssh_files(self._shared)
-        # The installer runs the ssh of its PATH, which would read the user's settings.
-        command = shlex.join([resources.require_ssh(), "-F", str(self._shared / seed.SSH_CONFIG)])
+        # The installer runs the ssh of its PATH, which would read the user's settings. The first value of an
+        # option counts, and the installer's own give up on a machine that is silent for ten seconds.
+        timeouts = [
+            "-oServerAliveInterval=0",
+            f"-oConnectTimeout={_LOGIN_TIMEOUT_SECONDS * self._layout.slowdown}",
+        ]
+        command = shlex.join([resources.require_ssh(), "-F", str(self._shared / seed.SSH_CONFIG), *timeouts])
         (programs / "ssh").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         (programs / "ssh").chmod(0o700)
 
