@@ -70,7 +70,7 @@ def cut(switch: Switch, name: str) -> Iterator[None]:
         oifname "{name}" drop
         ip saddr {switch.hosts[name].address} drop
     }}"""  # The last rule is for frames that have passed through `slow_links`.
-    with _table(switch, f"bridge cut_{name}", chain):
+    with _table(switch.pid, f"bridge cut_{name}", chain):
         yield
 
 
@@ -87,7 +87,20 @@ def dropped(
     if not one_way:
         rules.append(f"ip saddr {own} ip daddr {{ {rest} }} {match} drop")
     chain = "\n".join(["chain forward {", "type filter hook forward priority 0", *rules, "}"])
-    with _table(switch, f"bridge dropped_{name}", chain):
+    with _table(switch.pid, f"bridge dropped_{name}", chain):
+        yield
+
+
+@contextmanager
+def firewall(switch: Switch, name: str, others: Iterable[str], match: str) -> Iterator[None]:
+    """A host itself drops what matches and comes from these others.
+
+    Unlike `dropped`, this also works in the kernel of `tests.ipvs`, where rules at the switch see no frames.
+    """
+    senders = ", ".join(switch.hosts[other].address for other in others)
+    rule = f"ip saddr {{ {senders} }} {match} drop"
+    chain = f"chain arriving {{\ntype filter hook prerouting priority -300\n{rule}\n}}"
+    with _table(switch.hosts[name].first_pid, "ip firewall", chain):
         yield
 
 
@@ -135,7 +148,7 @@ def slow_links(
             }}"""
             for name in switch.hosts
         )
-        with _table(switch, "netdev slow_links", chains):
+        with _table(switch.pid, "netdev slow_links", chains):
             yield
 
 
@@ -183,9 +196,9 @@ def _await_tracer(pid: int, tracer: subprocess.Popen[bytes]) -> bool:
 
 
 @contextmanager
-def _table(switch: Switch, table: str, chains: str) -> Iterator[None]:
-    """A table of nftables at the switch; `table` is its family and name."""
-    nft = [*hosts.in_network_of(switch.pid), "nft", "-f", "-"]
+def _table(pid: int, table: str, chains: str) -> Iterator[None]:
+    """A table of nftables in the network of this process; `table` is its family and name."""
+    nft = [*hosts.in_network_of(pid), "nft", "-f", "-"]
     _run(nft, f"table {table} {{\n{chains}\n}}\n")
     try:
         yield

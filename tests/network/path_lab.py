@@ -1,4 +1,4 @@
-"""Three hosts with a web replica each, and a switch that drops some of their containers' packets."""
+"""Three hosts with a web replica each, and firewalls that drop some of their containers' packets."""
 
 import json
 import socket
@@ -60,7 +60,11 @@ class PathLab(RouterLab):
     @contextmanager
     def dropping(self, match, *, one_way=False):
         """The block begins when no request may fail any more."""
-        with faults.dropped(faults.switch_of(self.lab), AFFECTED, OTHERS, match, one_way):
+        with ExitStack() as firewalls:
+            switch = faults.switch_of(self.lab)
+            senders = {AFFECTED: OTHERS} | ({} if one_way else dict.fromkeys(OTHERS, (AFFECTED,)))
+            for name, others in senders.items():
+                firewalls.enter_context(faults.firewall(switch, name, others, match))
             time.sleep(FAILURES_SECONDS_MAX)
             yield
 
