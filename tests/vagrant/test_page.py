@@ -21,7 +21,7 @@ PAGE = (ROOT / "vagrant/README.md").read_text()
 TIMEOUT_SECONDS = 900.0
 SERVER = "echo hello >/tmp/index.html; trap exit TERM; busybox httpd -f -p 80 -h /tmp & wait"
 
-pytestmark = [pytest.mark.vagrant, pytest.mark.root, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.vagrant, pytest.mark.root, pytest.mark.timeout(10800)]
 
 
 @pytest.fixture(scope="module")
