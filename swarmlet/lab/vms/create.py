@@ -183,7 +183,8 @@ class _Setup:
             )
             if attempts_left:
                 self._say(f"  {reason}\n  Trying again, since emulated machines may only have been slow")
-        raise FailedPrecondition(f"the machines could not be set up, and are removed:\n  {reason}")
+        advice = "\nEmulated machines need two idle processor cores." if self._layout.emulated else ""
+        raise FailedPrecondition(f"the machines could not be set up, and are removed:\n  {reason}{advice}")
 
     def _run_installer(self, words: Sequence[str]) -> tuple[int, list[str]]:
         """Shows the command's progress. Returns its exit status and its other lines."""
