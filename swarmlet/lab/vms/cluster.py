@@ -57,6 +57,14 @@ class VmLab(ClusterView):
         async with self.connect(name) as client:
             return await client.info(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown, wait=True)
 
+    async def nodes_without_machine(self) -> list[str]:
+        """The ids of the first manager's nodes that no machine's daemon has. Raises Unavailable."""
+        async with self.connect(self.layout.nodes[0].name) as client:
+            known = await client.nodes(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown)
+        # Asked last, so that a join that has ended meanwhile counts.
+        present = {(await self.await_daemon(node.name)).node_id for node in self.layout.nodes}
+        return [node.id for node in known if node.id not in present]
+
     async def start(self, name: str, *, address: str = "") -> None:
         """Boots a machine, or starts the daemon of one that runs; returns when the daemon answers.
 

@@ -7,13 +7,14 @@ the others, and is cached for the next lab. Blocking, so that Ctrl-C ends it at 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shlex
 import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.lab import cluster
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.layout import Layout
@@ -159,19 +160,28 @@ class _Setup:
         asyncio.run(self._lab.await_daemon(first.node.name))
         for role in ("manager", "worker"):
             if hosts := [machine.destination for machine in others if machine.node.role == role]:
-                self._swarmlet("--host", first.node.host, "node", "add", "--role", role, *hosts)
+                add = ("--host", first.node.host, "node", "add", "--role", role, *hosts)
+                self._swarmlet(*add, before_retry=self._remove_unfinished_joins)
         for node in self._layout.nodes:
             node.node_id = asyncio.run(self._lab.await_daemon(node.name)).node_id
         self._layout.save()
         names = [node.name for node in self._layout.nodes]
         asyncio.run(self._lab.wait_ready(names, timeout=READY_TIMEOUT_SECONDS * self._layout.slowdown))
 
+    def _remove_unfinished_joins(self) -> None:
+        """Removes the nodes that a join has left which timed out: `node add` would refuse their addresses."""
+        # If a machine is still too slow to answer, the next attempt fails and comes here again.
+        with contextlib.suppress(SwarmletError):
+            for node_id in asyncio.run(self._lab.nodes_without_machine()):
+                for words in (("demote", node_id), ("rm", "--force", node_id)):
+                    self._run_installer(("--host", self._machines[0].node.host, "node", *words))
+
     def _initialize(self, machine: Machine) -> None:
         self._swarmlet(
             "swarm", "init", *(_EMULATED_SWARM_FLAGS if self._layout.emulated else ()), machine.destination
         )
 
-    def _swarmlet(self, *words: str) -> None:
+    def _swarmlet(self, *words: str, before_retry: Callable[[], None] = lambda: None) -> None:
         """Runs one of the installer's commands. Raises FailedPrecondition with its last lines."""
         for attempts_left in reversed(range(_EMULATED_ATTEMPTS if self._layout.emulated else 1)):
             status, lines = self._run_installer(words)
@@ -183,6 +193,7 @@ class _Setup:
             )
             if attempts_left:
                 self._say(f"  {reason}\n  Trying again, since emulated machines may only have been slow")
+                before_retry()
         advice = "\nEmulated machines need two idle processor cores." if self._layout.emulated else ""
         raise FailedPrecondition(f"the machines could not be set up, and are removed:\n  {reason}{advice}")
 

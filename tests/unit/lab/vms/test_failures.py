@@ -7,13 +7,16 @@ import socket
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import psutil
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.lab import cluster, example, processes
 from swarmlet.lab.vms import create, demo, machine, resources
+from swarmlet.lab.vms.cluster import VmLab
 from tests.freeport import free_port
 
 ANNOUNCING_LAB = """
@@ -93,6 +96,35 @@ def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
     up(Unavailable, "manager1 has not booted after 2 s")
 
     assert [child for child in psutil.Process().children() if child.name().startswith("qemu")] == []
+
+
+def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(place, monkeypatch):
+    plan = create._plan(place, managers=3, workers=0)
+    plan.emulated = True
+    lab, commands, statuses = VmLab(plan), [], iter([1, 0, 0, 0])
+    setup = create._Setup(lab, None, print)
+    ids = {"manager1": "one", "manager2": "", "manager3": "three"}
+
+    def connect(name):
+        client = AsyncMock()
+        client.__aenter__.return_value = client
+        client.info.return_value = pb.SwarmInfoResponse(node_id=ids[name])
+        client.nodes.return_value = [pb.Node(id=each) for each in ("one", "unfinished", "three")]
+        return client
+
+    def run_installer(words):
+        commands.append(" ".join(words[2:5]))
+        return next(statuses), []
+
+    monkeypatch.setattr(lab, "connect", connect)
+    monkeypatch.setattr(lab, "wait_ready", AsyncMock())
+    monkeypatch.setattr(plan, "save", lambda: None)
+    monkeypatch.setattr(setup, "_initialize", lambda _: None)
+    monkeypatch.setattr(setup, "_run_installer", run_installer)
+
+    setup._form_swarm()
+
+    assert commands == ["node add --role", "node demote unfinished", "node rm --force", "node add --role"]
 
 
 def test_ctrl_c_while_a_machine_boots(place, empty_image):
