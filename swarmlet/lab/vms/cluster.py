@@ -79,7 +79,8 @@ class VmLab(ClusterView):
         else:
             await asyncio.to_thread(self._power_on, name)
         await machine.await_boot()
-        if was_on and await asyncio.to_thread(machine.run, _START_UNLESS_ACTIVE):
+        said = await asyncio.to_thread(machine.run, _START_UNLESS_ACTIVE) if was_on else b""
+        if said == b"active\n":
             raise FailedPrecondition(f"{name} is running already")
         await self.await_daemon(name)
         await asyncio.to_thread(self._load_images, [name])
