@@ -87,7 +87,7 @@ class VmLab(ClusterView):
 
     async def kill(self, name: str) -> None:
         """Cuts the machine's power."""
-        await asyncio.to_thread(processes.kill_all, self.machine(name).pids)
+        await asyncio.to_thread(self.machine(name).power_off)
 
     async def stop_daemon(self, name: str) -> None:
         """Has systemd stop the daemon; its tasks go on. `start` starts it again."""

@@ -10,6 +10,8 @@ import subprocess
 import time
 from ipaddress import IPv4Address
 
+import psutil
+
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.lab import layout as layouts
 from swarmlet.lab import processes
@@ -68,6 +70,13 @@ class Machine:
         self._log.unlink(missing_ok=True)
         environment = layouts.marked_environment(self._layout.directory, node.directory)
         processes.spawn(qemu.machine_command(guest), log=self._log, environment=environment, group=None)
+
+    def power_off(self) -> None:
+        """Kills its QEMU, and waits for its end: it holds its ports and its disk longer than its marker."""
+        pids = self.pids()
+        running = [process for process in psutil.process_iter() if process.pid in pids]
+        processes.kill_all(self.pids)
+        psutil.wait_procs(running, timeout=processes.KILL_TIMEOUT_SECONDS)
 
     async def await_boot(self) -> None:
         """Returns when systemd has started everything. Raises FailedPrecondition or Unavailable."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import socket
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 
@@ -18,20 +19,39 @@ def execute(path: Path, command: str, arguments: dict[str, Any] | None = None) -
     Raises Unavailable when QEMU does not answer, and FailedPrecondition when it refuses.
     """
     try:
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(_TIMEOUT_SECONDS)
-            connection.connect(str(path))
-            with connection.makefile("rw") as stream:
-                # The greeting and events come between the responses.
-                responses = (each for each in map(json.loads, stream) if each.keys() & {"return", "error"})
-                for request in (
-                    {"execute": "qmp_capabilities"},
-                    {"execute": command, "arguments": arguments or {}},
-                ):
-                    print(json.dumps(request), file=stream, flush=True)
-                    response = next(responses)
-    except (OSError, ValueError, StopIteration) as error:
-        raise Unavailable(f"QEMU does not answer at {path}: {str(error) or 'it has ended'}") from error
+        with _connect(path) as stream:
+            response = _request(stream, {"execute": command, "arguments": arguments or {}})
+    except (OSError, ValueError) as error:
+        raise Unavailable(f"QEMU does not answer at {path}: {error}") from error
     if "error" in response:
         raise FailedPrecondition(f"QEMU refused {command}: {response['error']['desc']}")
     return response["return"]
+
+
+def _connect(path: Path) -> TextIO:
+    """Connects, and tries once more if QEMU drops the connection before any command was sent."""
+    with contextlib.suppress(ConnectionResetError, BrokenPipeError):
+        return _negotiate(path)
+    return _negotiate(path)
+
+
+def _negotiate(path: Path) -> TextIO:
+    # The stream keeps the connection open.
+    with socket.socket(socket.AF_UNIX) as connection, contextlib.ExitStack() as on_failure:
+        connection.settimeout(_TIMEOUT_SECONDS)
+        connection.connect(str(path))
+        stream = on_failure.enter_context(connection.makefile("rw"))
+        # Until its greeting, QEMU may still be ending the session of the client before.
+        stream.readline()
+        _request(stream, {"execute": "qmp_capabilities"})
+        on_failure.pop_all()
+        return stream
+
+
+def _request(stream: TextIO, request: dict[str, Any]) -> Any:
+    print(json.dumps(request), file=stream, flush=True)
+    # Events come between the responses.
+    while line := stream.readline():
+        if (message := json.loads(line)).keys() & {"return", "error"}:
+            return message
+    raise ConnectionResetError("it has closed the connection")

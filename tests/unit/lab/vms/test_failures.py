@@ -1,5 +1,6 @@
 """`lab up --vms` says why it cannot go on, and leaves nothing. Its machines have empty disks."""
 
+import asyncio
 import os
 import shutil
 import signal
@@ -15,7 +16,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.lab import cluster, example, processes
-from swarmlet.lab.vms import create, demo, machine, resources
+from swarmlet.lab.vms import create, demo, disks, machine, resources
 from swarmlet.lab.vms.cluster import VmLab
 from tests.freeport import free_port
 
@@ -95,7 +96,28 @@ def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
 
     up(Unavailable, "manager1 has not booted after 2 s")
 
-    assert [child for child in psutil.Process().children() if child.name().startswith("qemu")] == []
+    # A killed process loses its marker a moment before it has ended.
+    machines = [child for child in psutil.Process().children() if child.name().startswith("qemu")]
+    assert psutil.wait_procs(machines, timeout=60)[1] == []
+
+
+async def test_a_machine_can_be_powered_on_right_after_a_kill(place, real_qemu, empty_image):
+    plan = create._plan(place, managers=1, workers=0)
+    plan.nodes[0].ssh_port = free_port()
+    lab = VmLab(plan)
+    one = lab.machine("manager1")
+    one.node.directory.mkdir(parents=True)
+    create._Setup(lab, real_qemu, print)._write_shared_files()
+    disks.make_overlay(one.disk, empty_image)
+    one.write_seed()
+
+    for _ in range(2):
+        one.power_on(real_qemu)
+        while not psutil.Process(*one.pids()).net_connections("tcp"):  # noqa: ASYNC110 - no event
+            await asyncio.sleep(0.05)
+        await lab.kill("manager1")
+
+        assert not one.pids() and resources.is_free(one.node.ssh_port)
 
 
 def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(place, monkeypatch):
