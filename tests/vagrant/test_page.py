@@ -52,6 +52,10 @@ def on(host: Host, node: str, command: str, *, stdin: bytes = b"", fails: bool =
     return done.stdout
 
 
+def power_off(host: Host, node: str) -> None:
+    shell(host, on_page("virsh -c qemu:///system destroy").replace("node3", node))
+
+
 def until_shown(host: Host, command: str, desired: list[str]) -> None:
     """Waits until the command on node1 prints these lines about nodes, in any order."""
 
@@ -102,7 +106,7 @@ def test_a_service_answers_on_every_machine(host: Host) -> None:
 
 
 def test_the_replica_of_a_machine_without_power_is_replaced(host: Host) -> None:
-    shell(host, on_page("vagrant halt"))
+    power_off(host, "node3")
 
     until_nodes(host, "Ready", "Ready", "Down")
     until(lambda: replicas(host, "CurrentState") == ["Running"] * 3, "three run", timeout=TIMEOUT_SECONDS)
@@ -139,7 +143,8 @@ def test_the_machine_comes_back_and_gets_a_replica(host: Host) -> None:
 
 
 def test_the_last_machine_answers_but_changes_nothing(host: Host) -> None:
-    shell(host, "vagrant halt --force node2 node3")
+    power_off(host, "node2")
+    power_off(host, "node3")
 
     refusal = on(host, "node1", "swarmlet service scale web=4", fails=True)
 
