@@ -56,6 +56,7 @@ class ViewModel:
         self._service_problems: dict[str, Problem] = {}
         self._backups = BackupProblems()
         self._vxlan_port = VXLAN_PORT
+        self._heartbeat_seconds = 0.0
         self._rollouts = Rollouts()
         self._progress: dict[str, Row] = {}
         """Of the updates that are under way, by service id."""
@@ -73,6 +74,7 @@ class ViewModel:
             self._backups.apply(event)
             if kind == "cluster":
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
+                self._heartbeat_seconds = event.object.cluster.spec.dispatcher.heartbeat_period_ns / 1e9
             self._rollouts.apply(event)
             if kind not in ROWS:
                 continue
@@ -238,7 +240,7 @@ class ViewModel:
                 *consensus_problems(self.standing, names),
                 *down,
                 *path_problems(nodes, self._vxlan_port),
-                *filter(None, [gap_problem(nodes.values(), now)]),
+                *filter(None, [gap_problem(nodes.values(), now, self._heartbeat_seconds)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),
                 *disks,

@@ -16,12 +16,18 @@ GAPS_MIN: Final = 3
 WINDOW_SECONDS: Final = 3600.0
 GAP_SECONDS_MAX: Final = 60.0
 """A longer silence is an outage, which no heartbeat period should hide."""
+_COVERING_PERIODS: Final = 2
+"""A gap may begin a whole period after the last heartbeat, so two of the three periods have to cover it."""
 _NODES_MAX: Final = 10
 
 
-def gap_problem(nodes: Collection[Row], now: float) -> Problem | None:
-    """Returns one problem for all nodes with repeated gaps: their cause is often the same."""
-    repeated = {node["name"]: gaps for node in nodes if len(gaps := _recent_gaps(node, now)) >= GAPS_MIN}
+def gap_problem(nodes: Collection[Row], now: float, heartbeat_seconds: float = 0) -> Problem | None:
+    """Returns one problem for all nodes with repeated gaps: their cause is often the same.
+
+    Gaps that the swarm's present heartbeat period covers do not count, so the advice ends the problem.
+    """
+    counted = {node["name"]: _recent_gaps(node, now, heartbeat_seconds) for node in nodes if node["gaps"]}
+    repeated = {name: gaps for name, gaps in counted.items() if len(gaps) >= GAPS_MIN}
     if not repeated:
         return None
     longest = {name: max(gap["seconds"] for gap in gaps) for name, gaps in repeated.items()}
@@ -32,8 +38,7 @@ def gap_problem(nodes: Collection[Row], now: float) -> Problem | None:
     ]
     title = f"Node {names[0]} keeps" if len(names) == 1 else f"{len(names)} nodes keep"
     link = "its link" if len(names) == 1 else "their links and the leader's"
-    # A gap may begin a whole period after the last heartbeat, so two of the three periods have to cover it.
-    period_seconds = math.ceil(max(longest.values()) / 2)
+    period_seconds = math.ceil(max(longest.values()) / _COVERING_PERIODS)
     advice = (
         f"Check {link}, and whether a server pauses, as for a snapshot. To sit out such gaps, run "
         f'"swarmlet swarm update --dispatcher-heartbeat {period_seconds}s"; a lost node is then replaced '
@@ -48,6 +53,8 @@ def gap_problem(nodes: Collection[Row], now: float) -> Problem | None:
     )
 
 
-def _recent_gaps(node: Row, now: float) -> list[Row]:
+def _recent_gaps(node: Row, now: float, heartbeat_seconds: float) -> list[Row]:
     recent = (gap for gap in node["gaps"] if now - gap["ended"] < WINDOW_SECONDS)
-    return [gap for gap in recent if gap["seconds"] <= GAP_SECONDS_MAX]
+    return [
+        gap for gap in recent if _COVERING_PERIODS * heartbeat_seconds < gap["seconds"] <= GAP_SECONDS_MAX
+    ]

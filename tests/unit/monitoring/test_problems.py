@@ -20,7 +20,8 @@ from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.rows import node_row, service_row, task_row
-from swarmlet.monitoring.view_model import NO_STANDING
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_job, a_node, a_service, a_task
 
 NOW_SECONDS = NOW.timestamp()
@@ -384,6 +385,20 @@ def test_three_gaps_in_an_hour_are_a_problem_that_names_the_heartbeat_period_for
 
 def test_old_gaps_and_long_outages_are_no_problem_of_gaps() -> None:
     assert gap_problem([a_node_with_gaps("w1", (61, 4), (20, 300), (2, 4), (1, 4))], NOW_SECONDS) is None
+
+
+@pytest.mark.parametrize(("period_seconds", "advised"), [(1, ["14s"]), (10, ["14s"]), (14, []), (20, [])])
+def test_gaps_that_the_heartbeat_period_covers_are_no_problem(period_seconds, advised) -> None:
+    node, cluster = a_node("w1"), pb.Cluster(id="cluster")
+    cluster.spec.dispatcher.heartbeat_period_ns = period_seconds * 10**9
+    for seconds in (21, 28, 25):
+        node.status.gaps.add(duration_ns=seconds * 10**9).ended_at.FromDatetime(NOW)
+    view_model = ViewModel({**NO_STANDING, "leader": node.id})
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (cluster, node))
+
+    view_model.changes(NOW_SECONDS)
+
+    assert [each.advice.split('"')[1].split()[-1] for each in view_model.problems] == advised
 
 
 def test_a_published_port_that_a_program_of_a_node_has_is_a_problem() -> None:
