@@ -239,7 +239,7 @@ class ViewModel:
                 *manager_problems(self.standing, names),
                 *consensus_problems(self.standing, names),
                 *down,
-                *path_problems(nodes, self._vxlan_port),
+                *path_problems(nodes, self._vxlan_port, self.standing["managers"]),
                 *filter(None, [gap_problem(nodes.values(), now, self._heartbeat_seconds)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),

@@ -12,22 +12,43 @@ from swarmlet.rules.broken_paths import Cut, Report, cuts
 _MEANWHILE = "Meanwhile each node sends requests only to the tasks that it reaches, if a service has any."
 
 
-def path_problems(nodes: Mapping[str, Row], vxlan_port: int) -> Iterator[Problem]:
-    """Yields a problem for each node that is at fault, and one for the other broken paths of each kind."""
+def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[Row]) -> Iterator[Problem]:
+    """Yields a problem for each node that is at fault, and one for the other broken paths of each kind.
+
+    A host that has lost its power stays Ready until its heartbeats are overdue. So a firewall is blamed only
+    if the node has reported a broken path from its own end too. The other nodes share one problem.
+    """
     ready = {node_id for node_id, node in nodes.items() if node["state"] == "ready"}
-    found = list(
-        cuts(
-            Report(node_id, path["node"], path["encrypted"])
-            for node_id in ready
-            for path in nodes[node_id]["brokenPaths"]
-            if path["node"] in ready
-        )
-    )
+    # What these have reported may be from before they were lost.
+    lost = {manager["id"] for manager in managers if not manager["reachable"]}
+    reports = [
+        Report(node_id, path["node"], path["encrypted"])
+        for node_id in ready - lost
+        for path in nodes[node_id]["brokenPaths"]
+        if path["node"] in ready
+    ]
+    directions = {(report.reporter_id, report.node_id) for report in reports}
+    heard = {one for one, other in directions if (other, one) in directions}
+    found = list(cuts(report for report in reports if report.node_id in heard))
+    protocols = {False: f"UDP port {vxlan_port}", True: "IP protocol 50 (ESP)"}
 
     def names(node_ids: Iterable[str]) -> str:
         return elide(sorted(nodes[node_id]["name"] for node_id in node_ids))
 
-    for encrypted, protocol in ((False, f"UDP port {vxlan_port}"), (True, "IP protocol 50 (ESP)")):
+    if unanswered := [report for report in reports if report.node_id not in heard]:
+        silent = {report.node_id for report in unanswered}
+        subject = f"Node {names(silent)} does" if len(silent) == 1 else f"Nodes {names(silent)} do"
+        yield Problem(
+            CRITICAL,
+            "network",
+            "unanswered",
+            f"{subject} not answer, and may be down",
+            f"The probes of {names({report.reporter_id for report in unanswered})} get no answer. "
+            f"A node is marked Down only after three heartbeat periods. {_MEANWHILE}",
+            advice='Check that the host runs and has its network. If it stays Ready, "swarmlet network '
+            f'diagnose" shows whether {protocols[all(report.encrypted for report in unanswered)]} passes.',
+        )
+    for encrypted, protocol in protocols.items():
         of_kind = [cut for cut in found if cut.encrypted == encrypted]
         groups: list[Sequence[Cut]] = [[cut] for cut in of_kind if cut.is_at_fault]
         groups.append([cut for cut in of_kind if not cut.is_at_fault])

@@ -2,20 +2,23 @@
 
 from itertools import permutations
 
+import pytest
+
 from swarmlet.api import pb
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node
 
 
-def listed(*reports, names="abc", down="", port=0):
+def listed(*reports, names="abc", down="", port=0, lost_managers=""):
     """Each report is the reporter's name and the other node's, and a third letter if it is about ESP."""
     nodes = {name: a_node(name) for name in names}
     for name in down:
         nodes[name].status.state = pb.NODE_STATE_DOWN
     for reporter, other, *esp in reports:
         nodes[reporter].description.broken_paths.add(node_id=nodes[other].id, encrypted=bool(esp))
-    view_model = ViewModel({**NO_STANDING, "leader": nodes["a"].id})
+    managers = [{"id": nodes[name].id, "reachable": name not in lost_managers} for name in names]
+    view_model = ViewModel({**NO_STANDING, "leader": nodes["a"].id, "managers": managers})
     objects = [pb.Cluster(id="cluster", data_path_port=port), *nodes.values()]
     view_model.apply(pb.WatchEvent(object=wrap(each)) for each in objects)
     view_model.changes(NOW.timestamp(), is_complete=True)
@@ -31,13 +34,13 @@ def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port()
 
 
 def test_two_such_nodes_are_two_problems():
-    found = listed("ad", "bd", "cd", "ae", "be", "ce", "de", names="abcde")
+    found = listed("ad", "bd", "cd", "ae", "be", "ce", "de", "da", "ea", names="abcde")
 
     assert sorted(problem.title.split()[1] for problem in found) == ["d", "e"]
 
 
 def test_neither_end_of_a_single_path_is_blamed():
-    (found,) = listed("ab")
+    (found,) = listed("ab", "ba")
 
     assert found.title == "Nodes a, b are cut off from each other's containers"
 
@@ -49,7 +52,7 @@ def test_a_firewall_between_all_nodes_is_one_problem():
 
 
 def test_dropped_esp_is_named():
-    (found,) = listed("ace", "bce")
+    (found,) = listed("ace", "bce", "cae")
 
     assert found.title == "Node c is cut off from the containers on encrypted networks of other nodes"
     assert "IP protocol 50 (ESP)" in found.advice
@@ -57,3 +60,28 @@ def test_dropped_esp_is_named():
 
 def test_the_paths_of_a_node_that_is_down_are_no_further_problem():
     assert [problem.title for problem in listed("ac", "bc", "ca", down="c")] == ["Node c is down"]
+
+
+@pytest.mark.parametrize("reports", [["bc"], ["ac", "bc"], ["ac", "bc", "ace"], ["bce"]])
+def test_a_node_that_has_not_reported_the_other_direction_may_be_down(reports):
+    (found,) = listed(*reports)
+
+    assert found.title == "Node c does not answer, and may be down"
+    assert found.advice.startswith("Check that the host runs")
+
+
+def test_nodes_that_lose_power_together_are_one_problem_beside_that_of_a_firewall():
+    found = listed("ab", "ba", "ac", "bc", "ad", "bd", names="abcd")
+
+    assert {problem.title for problem in found} == {
+        "Nodes c, d do not answer, and may be down",
+        "Nodes a, b are cut off from each other's containers",
+    }
+
+
+def test_the_last_reports_of_a_manager_that_raft_does_not_reach_blame_nobody():
+    found = listed("ac", "ca", "cb", lost_managers="c")
+
+    assert [each.title for each in found if each.kind == "network"] == [
+        "Node c does not answer, and may be down"
+    ]
