@@ -31,6 +31,7 @@ CERTIFICATE_TIMEOUT_SECONDS = 15.0
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
 _OF_NODES = ("unpublished-port", "no-report")
+_SEE_STATUS = "The cause may be a node or a broken path between nodes: see `swarmlet status` first"
 _ROUTER_REMEDY = (
     "Stop that program, or keep the router off that node: "
     "swarmlet swarm update --router-constraint-add node.hostname!=NODE"
@@ -107,7 +108,7 @@ class PortWaiter:
                 self.warnings = [f"Warning: {text}" for text in warnings]
                 return
             if faults and waited >= PUBLISHED_TIMEOUT_SECONDS:
-                raise CliError("\n".join(faults))
+                raise CliError("\n".join([*faults, _SEE_STATUS]))
             self.missing = [*faults, *unserved][0]
             time.sleep(backoff.next_seconds())
 

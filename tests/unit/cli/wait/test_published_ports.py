@@ -33,7 +33,11 @@ def test_a_node_that_does_not_answer_is_named_with_the_reason(daemon: FakeDaemon
         kind="unpublished-port", node_id=NODE_IDS[0], text="port 8080 does not answer"
     )
 
-    assert create(daemon, finding) == (1, "alpha: port 8080 does not answer\n")
+    assert create(daemon, finding) == (
+        1,
+        "alpha: port 8080 does not answer\n"
+        "The cause may be a node or a broken path between nodes: see `swarmlet status` first\n",
+    )
     assert len(daemon.asked(pb.DiagnoseNetworksRequest)) > 1
 
 
