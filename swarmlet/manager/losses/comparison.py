@@ -379,6 +379,11 @@ class _Comparison:
         if claim is None:
             return ""
         fitting = [node for node in self.trial.view.nodes if self._fits(node.id)]
+        taken = {each.spec.node_id for each in claims if not each.spec.released}
+        others = {node.id for node in fitting} - {data.node_id}
+        if others and others <= taken:
+            what = describe_claimed(data.name)
+            return f"its data can move only to a further node: the others have the {what} of another replica"
         if self._fits(data.node_id) or len(fitting) != 1:
             return way_off_node(self.view, claim, data.node_id, "NODE")
         host = self.view.hostname(fitting[0].id)

@@ -8,6 +8,7 @@ problem. `folding` puts the problems that a node's fault explains into that node
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -51,6 +52,8 @@ _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove
 FAILED: Final = frozenset({"failed", "rejected"})
 _TO_GO: Final = frozenset({"shutdown", "remove", "failed", "rejected", "orphaned"})
 """As a desired state: the task is not wanted any more."""
+_INACTIVE_NODE: Final = re.compile(r"waits for (\S+), which has its .* \(the node is (?:drained|paused)\)")
+"""What the scheduler says of a task whose data is on a node that takes no tasks."""
 
 
 REPLACE_ADVICE: Final = (
@@ -110,6 +113,8 @@ class Health:
     """Nodes that have not reported the end of a task that was replaced."""
     waits_for_data: bool = False
     """Whether a task waits because of its volumes."""
+    inactive_nodes: set[str] = field(default_factory=set)
+    """The hostnames of the drained or paused nodes that such tasks wait for."""
     wait_reason: str = ""
     """Why a node has not started a task yet, if it has said so."""
 
@@ -187,6 +192,8 @@ def health_of(
         if "node" not in task:
             health.unplaced += should_run
             health.waits_for_data |= should_run and task.get("waitsFor") == "volume"
+            if should_run and (awaited := _INACTIVE_NODE.match(task.get("error", ""))):
+                health.inactive_nodes.add(awaited[1])
         elif task["created"] >= service["update"]["started"]:
             health.placed_since_update = True
         if state == "running" and not should_run:
@@ -353,6 +360,9 @@ def _silent_reason(health: Health) -> str:
 
 def task_advice(name: str, health: Health) -> str:
     """Returns what to do about the tasks of a service or job that do not run."""
+    if health.inactive_nodes:
+        commands = (f'"swarmlet node update --availability active {each}"' for each in health.inactive_nodes)
+        return f"Let the node with the data take tasks again: {', '.join(sorted(commands))}."
     if health.waits_for_data:
         return 'Provide what the task waits for. "swarmlet volume ls" shows where its data is.'
     if health.unplaced:
