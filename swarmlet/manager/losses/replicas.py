@@ -19,7 +19,8 @@ from swarmlet.store.volumes import ignores_claims
 
 def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     """Says how many replicas keep running, if each has data of its own and no budget protects them."""
-    spec, former = outcome.spec, outcome.former
+    spec = outcome.spec
+    former = outcome.former
     replicas = spec.mode.replicated.replicas
     if former is None or former.spec.name != spec.name or outcome.is_removed or replicas < 2:
         return
@@ -33,9 +34,11 @@ def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
         config = spec.rollback_config if trial.change.request.is_rollback else spec.update_config
         is_given = spec.HasField("rollback_config" if trial.change.request.is_rollback else "update_config")
         at_once = (config.parallelism or replicas) if is_given else 1
-        stopping, when = min(at_once, sum(map(revision.is_outdated, running))), "during this update"
+        stopping = min(at_once, sum(map(revision.is_outdated, running)))
+        when = "during this update"
     else:
-        stopping, when = sum(slot_of(task) in outcome.ended for task in running), "after this"
+        stopping = sum(slot_of(task) in outcome.ended for task in running)
+        when = "after this"
     if stopping:
         remaining = max(min(len(running), replicas) - stopping, 0)
         yield pb.Loss(

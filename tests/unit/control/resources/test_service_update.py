@@ -120,6 +120,8 @@ async def test_an_update_that_was_done_is_never_refused_because_the_service_was_
     request = pb.UpdateServiceRequest(
         operation_id="once", service_id=web.id, version=web.version.index, spec=with_image(web, "nginx:2")
     )
+    # Looking for losses may pause, and let the removal go first.
+    request.losses_shown = True
 
     # Both are applied before the first of them is answered.
     first, _ = await asyncio.gather(desk.control.update_service(request), drop_one(desk, pb.Service, web.id))
