@@ -118,6 +118,42 @@ def test_an_update_waits_for_a_member_that_is_away_and_goes_on_when_it_is_back(t
 
 
 @both_forms
+@pytest.mark.parametrize("number", [0, 2])
+@pytest.mark.parametrize("seconds", [0.1, 10.0], ids=["still Ready", "Down"])
+def test_an_update_just_after_a_power_loss_waits_and_goes_on_when_the_member_is_back(
+    tell, replicas, number, seconds
+):
+    async def story(operator):
+        lost = host_of(operator, number)
+        others = {task.id for task in operator.running() if task.node_id != lost}
+        operator.world.crash(lost, power=True)
+        await asyncio.sleep(seconds)
+
+        await operator.deploy("--detach", image="ok:2")
+
+        await asyncio.sleep(60.0)
+        assert {task.id for task in operator.running() if task.node_id != lost} == others
+        operator.world.start(lost)
+        await asyncio.sleep(90.0)
+        assert operator.images() == {"ok:2": 3} and operator.is_at_rest()
+
+    tell(story, replicas=replicas)
+
+
+def test_a_drain_just_after_a_power_loss_waits(tell):
+    async def story(operator):
+        drained = host_of(operator, 0)
+        operator.world.crash(host_of(operator, 2), power=True)
+
+        await drain(operator, drained)
+
+        await asyncio.sleep(30.0)
+        assert host_of(operator, 0) == drained
+
+    tell(story)
+
+
+@both_forms
 def test_the_advice_of_an_update_that_waits_lets_it_go_on(tell, replicas):
     async def story(operator):
         await drain(operator, host_of(operator, 0))

@@ -6,8 +6,8 @@ import asyncio
 import os
 
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.dispatcher import HEARTBEAT_SECONDS
-from swarmlet.manager.dispatcher.liveness import MISSED_PERIODS, RETURN_SECONDS
+from swarmlet.manager.dispatcher.liveness import RETURN_SECONDS
+from swarmlet.rules.heartbeats import HEARTBEAT_SECONDS, MISSED_PERIODS
 from tests.sim.fixtures import Scenario, story
 from tests.sim.users import a_spec
 

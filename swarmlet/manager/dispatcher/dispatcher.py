@@ -44,17 +44,10 @@ from swarmlet.manager.dispatcher.session import MessageSink, Session, begun
 from swarmlet.manager.dispatcher.sessions import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
 from swarmlet.manager.usage import INTERVAL_MAX, UsageCache, interval_of
+from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, heartbeat_period_seconds
 from swarmlet.store.store import Store
 from swarmlet.store.watch import Change, WatchOverflow
 from swarmlet.util.histogram import Histogram
-
-HEARTBEAT_SECONDS = 1.0
-HEARTBEAT_SECONDS_MAX = 5.0
-"""Docker's. Swarms of thousands of nodes have it, unless their spec says otherwise."""
-HEARTBEATS_PER_SECOND_MAX = 1_000
-"""Of all nodes together, until the period has reached its maximum."""
-HEARTBEAT_JITTER = 0.1
-"""Share by which each session's period differs, so that heartbeats do not come in step."""
 
 NODES_AT_A_TIME = 100
 TASKS_AT_A_TIME = 1_000
@@ -339,14 +332,7 @@ class Dispatcher:
         return all_left
 
     def _period_seconds(self) -> float:
-        cluster = self.store.view.cluster()
-        stored_seconds = cluster.spec.dispatcher.heartbeat_period_ns / 1e9 if cluster is not None else 0
-        # Every swarm begins with the default in its spec.
-        if stored_seconds not in (0, HEARTBEAT_SECONDS):
-            return stored_seconds
-        # In whole seconds: every agent is told when it changes.
-        busy_seconds = len(self.store.view.nodes) // HEARTBEATS_PER_SECOND_MAX
-        return min(max(HEARTBEAT_SECONDS, busy_seconds), HEARTBEAT_SECONDS_MAX)
+        return heartbeat_period_seconds(self.store.view.cluster(), len(self.store.view.nodes))
 
     def _trust(self) -> tuple[bytes, bytes]:
         """The roots that nodes are to trust, and the key that should have signed their certificates."""

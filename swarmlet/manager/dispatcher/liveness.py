@@ -27,11 +27,10 @@ from swarmlet.rules.departure import (
     REPORT_DELAY,
     restart_grace_seconds,
 )
+from swarmlet.rules.heartbeats import MISSED_PERIODS
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.locks import Locks
 
-MISSED_PERIODS = 3
-"""Heartbeats that may be missing before a node is DOWN (SwarmKit's)."""
 RETURN_SECONDS = 0.002
 """Added to the grace period, for each node of the cluster, when a new leader begins: all nodes return at
 once, and it handles them one by one."""

@@ -22,7 +22,8 @@ from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, is_over, time_of
 from swarmlet.manager.reconcile import Plan, edit
 from swarmlet.rules.budget import budget_group
-from swarmlet.rules.departure import REPORT_DELAY
+from swarmlet.rules.departure import REPORT_DELAY, takes_tasks
+from swarmlet.rules.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.util.plurals import counted
@@ -110,7 +111,7 @@ class Budget:
             return None
         others = self.missing_besides([slot_key(task)])
         if len(others) < self.limit:
-            return None
+            return self._why_unsure(task)
         successors = [each for each in self._view.tasks.find("slot", slot_key(task)) if each.id != task.id]
         own = self._why_missing("its successor", successors, _monitor_ns(self._service))
         if own is None:
@@ -125,6 +126,23 @@ class Budget:
             reason=f"{task.name} keeps running{until(awaited)}, as {self.describe_limit()}",
             remedy=self.remedy(len(others) + 1),
             is_stalled=not awaited or any(each.is_stalled for each in awaited),
+        )
+
+    def _why_unsure(self, task: pb.Task) -> pb.BudgetWait | None:
+        """Holds a stop back until a node that was lost before the update or the drain began would be Down."""
+        replicas = sum(each.spec.mode.replicated.replicas for each in self.members)
+        if replicas <= self.limit:
+            return None
+        period_seconds = heartbeat_period_seconds(self._view.cluster(), len(self._view.nodes))
+        # One more period allows for their jitter, and for storing the state.
+        detection = timedelta(seconds=(MISSED_PERIODS + 1) * period_seconds)
+        node = self._view.nodes.get(task.node_id) or pb.Node()
+        began = [self._service.update_status.started_at, *([] if takes_tasks(node) else [node.updated_at])]
+        if all(is_over(time_of(at) + detection, detection, self._now) for at in began):
+            return None
+        return pb.BudgetWait(
+            reason=f"{task.name} keeps running until the nodes of the others have proved alive",
+            remedy=self.remedy(replicas),
         )
 
     @cached_property

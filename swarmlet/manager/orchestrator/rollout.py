@@ -225,8 +225,12 @@ def _classify_slot(s: PlanContext, slot: SlotTasks) -> _Slot:
 def _had_no_node(s: PlanContext, slot: SlotTasks, since: int) -> bool:
     """Whether the slot was without a node when the update reached it, and has found none since.
 
-    `since` is the position of its first task of the update.
+    `since` is the position of its first task of the update. A slot also counts if its old task was lost with
+    its node before a new one was tried: that node may have been dead already, or may only just have returned.
     """
+    old, was_tried = slot.tasks[since - 1], map(reached_running_at, slot.tasks[since:])
+    if old.HasField("node_lost_at") and not is_desired(old) and not any(was_tried):
+        return True
     if any(map(was_assigned, slot.tasks[since:])):
         return False
     placed = [

@@ -12,10 +12,10 @@ from unittest.mock import patch
 from swarmlet.agent.worker import changed_entry
 from swarmlet.api import pb
 from swarmlet.api.pb import TaskState
-from swarmlet.manager.dispatcher import dispatcher as dispatching
 from swarmlet.manager.dispatcher import draining, statuses
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
+from swarmlet.rules import heartbeats
 from swarmlet.store.store import Store
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_network, a_service, a_task
@@ -230,7 +230,7 @@ async def leading(
         barrier=barrier or sure,
     )
     with (
-        patch.object(dispatching, "HEARTBEAT_SECONDS", heartbeat_seconds),
+        patch.object(heartbeats, "HEARTBEAT_SECONDS", heartbeat_seconds),
         patch.object(draining, "NODE_SECONDS", confirm_wait_seconds),
         patch.object(statuses, "BATCH_SECONDS", 0.001),
     ):

@@ -11,9 +11,9 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.control.bootstrap import initial_spec
-from swarmlet.manager.dispatcher.dispatcher import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
 from swarmlet.manager.dispatcher.liveness import Liveness
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
+from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
 from swarmlet.store.store import Store, Transaction
 from tests.builders import NOW, LocalProposer, a_cluster, a_node, make_store
 from tests.sim.clock import VirtualLoop, run_virtually
