@@ -220,7 +220,8 @@ class TaskChecker:
         unwanted_at = self._unwanted_at.get(other.id, let_run_at)
         if let_run_at - lost_at >= STAND_IN_SECONDS or let_run_at - unwanted_at >= STOP_SECONDS:
             return
-        if other.id not in self._lost_at and task.service_id in self._may_start_first:
+        was_lost = other.id in self._lost_at and lost_at <= let_run_at - COMMIT_SECONDS_MAX
+        if not was_lost and task.service_id in self._may_start_first:
             self._joined.add(other.id)
         if other.id in self._joined:
             return

@@ -45,6 +45,7 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("weather", "0-4"),
         ("cluster", "8-9"),
         ("placement", "7-9"),
+        ("placement", "127-127"),
         ("gaps", "0-3"),
         ("operator", "0-3"),
     ],

@@ -193,6 +193,9 @@ def _classify_slot(s: PlanContext, slot: SlotTasks) -> _Slot:
     recent = slot.tasks[since:]
     # The task that serves may be older, if an update was reverted before the new task took over.
     serving = [*recent, *slot.current[:1]]
+    if any(map(s.is_up, slot.outdated)):
+        # A new task that lost its node before it took over has not changed the slot.
+        serving = [t for t in serving if ended_by_itself(t) or (is_desired(t) and s.is_healthy(t))]
     earlier = [at for t in serving if _ended_before(s, t) and (at := reached_running_at(t)) is not None]
     now = [at for t in serving if not _ended_before(s, t) and (at := reached_running_at(t)) is not None]
     now += (_no_node_until(s, t) for t in recent if _has_no_node(s, t))
