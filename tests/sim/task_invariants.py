@@ -168,7 +168,8 @@ class TaskChecker:
             starts_first = replacement.config.order == pb.UPDATE_ORDER_START_FIRST
             if is_stopped and starts_first and _can_run_together(old, successor):
                 self._violation(f"{name_of(old)} is stopped before its successor runs, despite start-first")
-            replacement.is_under_way = True
+            # As in Docker, an update that goes on after a failure does not wait for that slot's restarts.
+            replacement.is_under_way = not (starts_first and successor.restarts)
             count = sum(each.is_under_way for each in replacements.values())
             limits = [each.config.parallelism for each in replacements.values()]
             if all(limits) and count > max(limits):
