@@ -58,6 +58,8 @@ class TaskChecker:
         """The volumes whose claim has changed its node, or has ended."""
         self._replacements: defaultdict[str, dict[str, _Replacement]] = defaultdict(dict)
         """By service and task, until that task runs or ends."""
+        self._outlived: set[str] = set()
+        """The tasks that a successor has failed to replace."""
         self._may_start_first: set[str] = set()
         self._joined: set[str] = set()
         """The tasks beside which another has started because the user has chosen start-first."""
@@ -169,7 +171,7 @@ class TaskChecker:
             if is_stopped and starts_first and _can_run_together(old, successor):
                 self._violation(f"{name_of(old)} is stopped before its successor runs, despite start-first")
             # As in Docker, an update that goes on after a failure does not wait for that slot's restarts.
-            replacement.is_under_way = not (starts_first and successor.restarts)
+            replacement.is_under_way = not (starts_first and replacement.old_id in self._outlived)
             count = sum(each.is_under_way for each in replacements.values())
             limits = [each.config.parallelism for each in replacements.values()]
             if all(limits) and count > max(limits):
@@ -181,6 +183,8 @@ class TaskChecker:
 
     def _note_replacement(self, old: pb.Task, new: pb.Task) -> None:
         service, replacements = self._services.get(new.service_id), self._replacements[new.service_id]
+        if new.id in replacements and new.status.state > pb.TASK_STATE_RUNNING and facts.is_wanted(old):
+            self._outlived.add(replacements[new.id].old_id)
         if not facts.is_wanted(new) or new.status.state == pb.TASK_STATE_RUNNING:
             replacements.pop(new.id, None)
         elif new.id in replacements:
