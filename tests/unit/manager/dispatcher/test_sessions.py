@@ -144,6 +144,8 @@ async def test_a_session_that_begins_when_its_agent_has_just_gone_is_ended(
     node = a_node()
     store = make_store(node)
     store.time_slicer = TimeSlicer()
+    # The cancellation has to fall into the same slice, however slow the machine is.
+    monkeypatch.setattr("swarmlet.store.time_slicer.SHARED_SECONDS", 60.0)
 
     async with leading(store) as dispatcher:
         await dispatcher.begun()
