@@ -21,7 +21,8 @@ from pathlib import Path
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
 from swarmlet.compose.up.archive import Archive, Member, pack, read_archive, read_member
-from swarmlet.compose.up.sources import Kind, Sources
+from swarmlet.compose.up.kinds import Kind
+from swarmlet.compose.up.sources import Sources
 from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 from swarmlet.util.plurals import counted
 

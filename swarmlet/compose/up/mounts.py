@@ -21,9 +21,10 @@ from swarmlet.compose.up.archive import Archive, pack, read_member
 from swarmlet.compose.up.contents import HOW_TO_IMPORT, Contents, listed
 from swarmlet.compose.up.deployed import SOURCE_LABEL, Deployed
 from swarmlet.compose.up.folders import CannotSend
+from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.sources import LOCAL, Kind, Mount, Sources, may_create, slug
+from swarmlet.compose.up.sources import Sources, may_create, slug
 from swarmlet.rules.project_files import (
     COPIES_LABEL,
     DATA_LABEL,

@@ -16,8 +16,8 @@ from swarmlet.api.host_access import parse_device, set_security_options
 from swarmlet.compose.project import Project
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
+from swarmlet.compose.up.kinds import LOCAL, Mount
 from swarmlet.compose.up.schema import device_request
-from swarmlet.compose.up.sources import LOCAL, Mount
 from swarmlet.rules.project_files import PART_BYTES, is_folder
 from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import single_writer_refusal

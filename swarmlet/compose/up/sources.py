@@ -8,37 +8,24 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from enum import Enum
+from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from swarmlet.compose.project import absolute
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up import folders
+from swarmlet.compose.up import folders, nesting
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.git import Checkout, GitFailed, find_checkout
+from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.names import object_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.rules.project_files import PLACEHOLDERS
 
-LOCAL = "x-local"
-"""Marks a bind mount whose source is on this computer, wherever that is."""
 _DATA_TARGET = re.compile(r"/var/lib/[^/]+|/var/log/.*")
 _DATA_NAMES = frozenset({"data", "uploads", "storage", "log", "logs", "backup", "backups"})
 _UNTRACKED_DATA_NAMES = _DATA_NAMES | {"upload", "media", "attachments", "sessions"}
 """A project may have such a folder of its own, so these count only where git can say that it has not."""
-
-Mount = Mapping[str, Any]
-
-
-class Kind(Enum):
-    FILES = "files"
-    """Each task gets a copy."""
-    DATA = "data"
-    """A pinned volume, to which nothing is sent."""
-    FOLDER = "folder"
-    """A volume over which the project's files are laid. For a file, the volume has only that."""
 
 
 class Sources:
@@ -154,33 +141,9 @@ class Sources:
     def _decide(self, path: Path) -> None:
         """Sets the path's kind, and gives it its own mount in the outer folders that must share it."""
         own = [mount for _, mount in self.uses(path)]
-        outer = list(self._through_outer_mounts(path))
-        is_written = any(not mount.get("read_only") for mount in own)
-        has_writer = any(kind is Kind.FOLDER and not mount.get("read_only") for _, mount, kind in outer)
-        kind = self.kinds[path] = self.chosen.get(path) or self._kind(path, own, has_writer=has_writer)
-        name = self.volume_name(path)
-        for service, mount, outer_kind in outer:
-            if kind is Kind.FILES:
-                is_needed = path in self.chosen and outer_kind is not Kind.FILES
-            elif self.is_single_file(path):
-                # A mount of its own would keep a program from replacing the file in its folder.
-                is_needed = False
-            elif outer_kind is Kind.DATA:
-                # A new volume would hide what the outer one has there.
-                is_needed = name in self._deployed.folders or (not own and name in self._deployed.volumes)
-            else:
-                is_needed = kind is Kind.FOLDER or not is_written
-            if is_needed:
-                self.mounts[service].append(mount)
-
-    def _through_outer_mounts(self, path: Path) -> Iterator[tuple[str, Mount, Kind]]:
-        """Yields a mount for each place where a service sees the path in a folder, and that one's kind."""
-        for parent in path.parents:
-            for service, mount in self.uses(parent):
-                if self.covered(service, mount).isdisjoint({path, *path.parents}):
-                    target = str(PurePosixPath(mount.get("target", ""), path.relative_to(parent)))
-                    inner = {"type": "bind", "source": str(path), "target": target, LOCAL: True}
-                    yield service, {**inner, "read_only": bool(mount.get("read_only"))}, self.kinds[parent]
+        has_writer = nesting.has_outer_writer(self, path)
+        self.kinds[path] = self.chosen.get(path) or self._kind(path, own, has_writer=has_writer)
+        nesting.share(self, self._deployed, path)
 
     def _kind(self, path: Path, uses: Sequence[Mount], *, has_writer: bool) -> Kind:
         """`has_writer` says that a service may write there through an outer folder."""

@@ -23,6 +23,7 @@ from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.kinds import Mount
 from swarmlet.compose.up.mounts import Mounts, Source
 from swarmlet.compose.up.names import dns_name, object_name, service_name
 from swarmlet.compose.up.reader import Application
@@ -33,7 +34,6 @@ from swarmlet.compose.up.service import (
     network_of_mode,
     own_mounts,
 )
-from swarmlet.compose.up.sources import Mount
 from swarmlet.compose.up.support import check_support
 from swarmlet.compose.validation import validate
 

@@ -37,9 +37,9 @@ from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.project import absolute
 from swarmlet.compose.syntax import split_volume
+from swarmlet.compose.up.kinds import LOCAL
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.sources import LOCAL
 from swarmlet.compose.up.translation import Translation, with_builds
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_second_server
