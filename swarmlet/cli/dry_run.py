@@ -32,10 +32,10 @@ def check_dry_run_flags(given: Mapping[str, Any]) -> None:
 
 
 def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
+    from swarmlet.cli import attention
     from swarmlet.cli.output.format_template import Template, to_json
     from swarmlet.cli.output.formatting import echo_rendered
     from swarmlet.cli.output.terminal import one_line
-    from swarmlet.cli.requests import warn
     from swarmlet.stack.report import as_json, as_text, warnings_of
 
     template = given["template"]
@@ -45,6 +45,6 @@ def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
         echo_rendered(Template(template).render(as_json(preview)), template)
     else:
         click.echo("\n".join(one_line(line.expandtabs(4)) for line in as_text(preview)))
-    warn(warnings_of(preview))
+    attention.warn(warnings_of(preview))
     if given["exit_code"] and preview.changes:
         raise click.exceptions.Exit(CHANGED)

@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli import pb
+from swarmlet.cli import attention, pb
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag
-from swarmlet.cli.requests import warn
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
@@ -77,7 +76,7 @@ class Warnings:
     def give(self, texts: Iterable[str], *, asks: bool) -> None:
         """Prints the warnings. Raises CliError if the user is asked, and declines."""
         texts = list(dict.fromkeys(texts))
-        warn(texts, "WARNING: ")
+        attention.warn_first(texts, "WARNING: ")
         if asks and self.can_ask and not click.confirm("Are you sure you want to continue?", err=True):
             raise CliError("cancelled: nothing was changed")
         self.given.update(texts)

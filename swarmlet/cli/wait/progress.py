@@ -18,10 +18,10 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.output.screen import Display, display_for
-from swarmlet.cli.requests import warn
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
@@ -275,7 +275,7 @@ class ServiceWaiter:
                 warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:
                 routed.add(service_id)
-        warn(dict.fromkeys(warnings))
+        attention.warn(dict.fromkeys(warnings))
         show_urls(self._client, routed, quiet=quiet)
         errors = [each.error for each in self.services.values() if each.error is not None]
         slow = [error for error in errors if isinstance(error, GaveUp)]

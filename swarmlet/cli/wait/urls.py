@@ -9,8 +9,8 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.ca.certificate_state import NO_ADDRESS, NO_PROVIDER, state_of
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
-from swarmlet.cli.requests import warn
 from swarmlet.rules.routes.spec import route_name
 
 
@@ -20,7 +20,7 @@ def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> N
     for route in (each for each in routes if each.service_id in service_ids):
         url, lacking = f"https://{route_name(route.route)}", "; ".join(_route_problems(route))
         if lacking:
-            warn([f"Warning: {url} is not ready: {lacking}"])
+            attention.warn([f"Warning: {url} is not ready: {lacking}"])
         elif not quiet and route.route.options.redirect_to:
             click.echo(f"{url} redirects to {route.route.options.redirect_to}")
         elif not quiet:

@@ -1,4 +1,4 @@
-"""Words the warnings about files that a node has not made as the deployment has them. Pure."""
+"""Words the notices about files that a node has not made as the deployment has them. Pure."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 
 from swarmlet.api import pb
 from swarmlet.compose.up.contents import listed
+from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import is_folder, saved_files
 
 
-def stale_file_warnings(
+def stale_file_notices(
     specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node], databases: Mapping[str, Set[str]]
-) -> Iterator[str]:
-    """Yields the warnings for all folders of the services. `databases` are the project's, by volume."""
+) -> Iterator[Notice]:
+    """Yields the notices for all folders of the services. `databases` are the project's, by volume."""
     mounts = [(spec, mount) for spec in specs for mount in spec.task_template.container_spec.mounts]
     # The advice is for a service that may write.
     mounts.sort(key=lambda each: not each[1].read_only)
@@ -23,21 +24,21 @@ def stale_file_warnings(
             if copy.name not in users.keys() - superseded:
                 continue
             place = f"in volume {copy.name} on {node.description.hostname}"
-            for reason in _reasons(copy, *users[copy.name], databases.get(copy.name, frozenset())):
-                yield f"NOT updated {place}, {reason}"
+            for reason, remedy in _reasons(copy, *users[copy.name], databases.get(copy.name, frozenset())):
+                yield Notice(f"NOT updated {place}, {reason}", remedy)
             if copy.kept:
-                yield (
+                yield Notice(
                     f"NOT removed {place}, although this checkout lacks them, because git is not known to "
-                    f"have tracked them: {listed(copy.kept, copy.kept_count)}. They now count as a task's "
-                    "files: remove in a task those that are no data"
+                    f"have tracked them: {listed(copy.kept, copy.kept_count)}",
+                    "They now count as a task's files: remove in a task those that are no data",
                 )
 
 
 def _reasons(
     copy: pb.ProjectFolder, spec: pb.ServiceSpec, mount: pb.Mount, databases: Set[str]
-) -> Iterator[str]:
+) -> Iterator[tuple[str, str]]:
     if live := [path for path in copy.conflicts if path in databases]:
-        yield f"because a database in use is never replaced: {', '.join(live)}"
+        yield f"because a database in use is never replaced: {', '.join(live)}", ""
     act = "remove the file in a task"
     if mount.target in saved_files(spec.task_template.container_spec):
         act = f"empty the file (\"swarmlet service exec {spec.name} sh -c ': >{mount.target}'\")"
@@ -45,11 +46,12 @@ def _reasons(
     advice += '. That discards what was saved. To keep both changes, merge them and use "swarmlet compose cp"'
     others = [path for path in copy.conflicts if path not in databases]
     if changed := [path for path in others if path not in copy.unrecorded]:
-        yield f"because a task has written there too: {', '.join(changed)}. {advice}"
+        yield f"because a task has written there too: {', '.join(changed)}", advice
     if unrecorded := [path for path in others if path in copy.unrecorded]:
         yield (
             "because it has other versions that it does not know as the project's (they were imported, a "
-            f"task made them, or .swarmlet-files was removed): {', '.join(unrecorded)}. {advice}"
+            f"task made them, or .swarmlet-files was removed): {', '.join(unrecorded)}",
+            advice,
         )
     if copy.conflict_count > len(copy.conflicts):
-        yield f"and named once those are settled: {copy.conflict_count - len(copy.conflicts)} more"
+        yield f"and named once those are settled: {copy.conflict_count - len(copy.conflicts)} more", ""

@@ -36,6 +36,7 @@ from swarmlet.compose.up.service import (
 )
 from swarmlet.compose.up.support import check_support
 from swarmlet.compose.validation import validate
+from swarmlet.rules.notices import Notice
 
 _NOT_LOOKED_UP_AGAIN = ("missing", "if_not_present", "build")
 
@@ -47,8 +48,8 @@ class Translation:
     """What became of each mount, a line each."""
     ignored: Sequence[str]
     """The keys that have no meaning on several hosts."""
-    notices: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """By service: the files that are removed, kept or not sent. To be shown before every deployment."""
+    notices: Mapping[str, Sequence[Notice | str]] = field(default_factory=dict)
+    """By service: what needs attention at every deployment."""
     databases: Mapping[str, Set[str]] = field(default_factory=dict)
     """By volume: the paths of the databases among the project's files."""
     missing_volumes: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -62,9 +63,11 @@ class Translation:
     edited: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     """By config of a mount: the paths that differ from the deployed ones, if the config does."""
 
-    def notices_of(self, keys: Iterable[str]) -> list[str]:
+    def notices_of(self, keys: Iterable[str]) -> list[Notice]:
         """Those of these services, each once."""
-        return list(dict.fromkeys(line for key in keys for line in self.notices.get(key, ())))
+        found = (each for key in keys for each in self.notices.get(key, ()))
+        notices = (Notice(each, is_destructive=True) if isinstance(each, str) else each for each in found)
+        return list(dict.fromkeys(notices))
 
     def check_volumes(self, keys: Collection[str], *, allows_loss: bool = False) -> None:
         """Raises FailedPrecondition if one of these services lacks an external volume, or may lose files."""

@@ -19,6 +19,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.unset_variables import lost_variables
@@ -26,7 +27,7 @@ from swarmlet.cli.commands.compose.up import Swarm, read_swarm, with_only
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter, warn
+from swarmlet.cli.requests import stack_filter
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.up.contents import listed
@@ -88,7 +89,7 @@ def bring_files(
     keys = {change.key for change in edited}
     _warn(kinds)
     unchanged = {c.key for c in edits.plan.services if c.spec.name in specs and c.key not in edits.kinds}
-    warn(map(one_line, edits.translation.notices_of(sorted(keys | unchanged))))
+    attention.add(edits.translation.notices_of(sorted(keys | unchanged)))
     if not edited:
         return None
     for change in edited:
@@ -245,4 +246,4 @@ def _warn(kinds: Mapping[str, Sequence[str]]) -> None:
     if kinds:
         summary = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
         text = f"The project's files differ from what is deployed ({summary})"
-        click.echo(one_line(f'{text}: "swarmlet compose up" brings them'), err=True)
+        attention.warn([one_line(f'{text}: "swarmlet compose up" brings them')])

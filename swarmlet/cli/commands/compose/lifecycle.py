@@ -17,6 +17,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.pushed_images import is_pushed
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.edits import bring_files, warn_of_edits
@@ -38,6 +39,7 @@ from swarmlet.rules.volumes import describe_volumes, local_mounts, written_volum
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
 
 
+@attention.block()
 def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[str, Any]) -> None:
     """Carries out "stop", "start" or "restart", in the order of the services' dependencies."""
     name, cluster = project.name(), cluster_of(client)

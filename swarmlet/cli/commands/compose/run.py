@@ -16,6 +16,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, RUN_SPECS_LEVEL, require_feature
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.edits import (
@@ -68,7 +69,7 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
         try:
             require_feature("running a service as the files have it", RUN_SPECS_LEVEL, level)
             # Standard output is the command's alone.
-            with redirect_stdout(sys.stderr):
+            with redirect_stdout(sys.stderr), attention.block():
                 prepared, translation = _prepare(client, key, given, is_deployed=deployed is not None)
             request.service_spec.CopyFrom(prepared)
         except (SwarmletError, CliError) as error:
@@ -91,7 +92,7 @@ def _prepare(
     Returns the task's spec, and the project that it comes from.
     """
     application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
-    warn(project.warnings_of(application.project))
+    attention.warn(project.warnings_of(application.project))
     stack = replace(translation.stack, is_project=True)
     stack = replace(stack, resolutions={}) if given["pull"] else stack
     flags = {
@@ -113,7 +114,7 @@ def _prepare(
     translation.check_volumes([key, *dependencies], allows_loss=given["allow_data_loss"])
     if not given["allow_data_loss"]:
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
-    warn(map(one_line, translation.notices_of([key])))
+    attention.add(translation.notices_of([key, *dependencies]))
     claims = plan_claims(
         stack.services.values(),
         swarm.volumes,
@@ -133,7 +134,7 @@ def _prepare(
     except (SwarmletError, CliError) as error:
         if not is_deployed:
             raise CliError(f"{error}\n--no-deps runs {key} without its dependencies") from None
-        warn([f"WARNING: running {key} although a dependency is not up: {first_line(error)}"])
+        attention.warn([f"running {key} although a dependency is not up: {first_line(error)}"])
     plan, state = plan_stack(client, with_builds(own, application, [key]), flags)
     warn(map(one_line, news(plan, translation.mounts)))
     store_objects(client, plan, state)
@@ -227,7 +228,9 @@ def _warn_of_shared_folders(change: ServiceChange) -> None:
     new, old = (spec.task_template.container_spec for spec in (change.spec, change.current.spec))
     targets = {mount.target for mount in new.mounts if is_folder(mount) and mount in old.mounts}
     if edited := sorted(targets & {each.file.name for each in new.configs if each not in old.configs}):
-        warn([f"{change.key} shares {', '.join(edited)} with this task, and sees the edits meanwhile"])
+        attention.warn(
+            [f"{change.key} shares {', '.join(edited)} with this task, and sees the edits meanwhile"]
+        )
 
 
 def _protect_data(

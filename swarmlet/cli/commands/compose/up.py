@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import has_run
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.commits import warn_if_behind
 from swarmlet.cli.commands.compose.project import warnings_of
@@ -28,8 +29,9 @@ from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.up.git import head_commit
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.stale_files import stale_file_warnings
+from swarmlet.compose.up.stale_files import stale_file_notices
 from swarmlet.compose.up.translation import Translation, translate, with_builds
+from swarmlet.rules.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import versions_of
@@ -40,6 +42,7 @@ RESOLUTIONS = {"always": "always", "missing": "changed", "never": "never"}
 """For each --pull, the value of --resolve-image."""
 
 
+@attention.block()
 def deploy_project(
     options: GlobalOptions, application: Application, keys: Sequence[str], given: Mapping[str, Any]
 ) -> None:
@@ -51,7 +54,8 @@ def deploy_project(
     names = [source.name for source in origin.sources]
     click.echo(one_line(f"Reading {', '.join(names)}"), err=True)
     if origin.has_implicit_override:
-        warn([f'WARNING: {names[1]} is deployed too. If it is for development, use "-f {names[0]}"'])
+        remedy = f'If it is for development, use "-f {names[0]}"'
+        attention.add([Notice(f"{names[1]} is deployed too", remedy, is_destructive=True)])
     try:
         application.project.findings.check()
         if not selected:
@@ -65,7 +69,7 @@ def deploy_project(
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
         translation = translate(application, deployed, removes_untracked=given["remove_untracked"])
     finally:
-        warn(warnings_of(application.project))
+        attention.warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and given["no_deps"] else stack
     if lost := lost_variables(application, stack.services, services):
@@ -74,18 +78,19 @@ def deploy_project(
             f'.env file that the project was deployed with, or write "{lost[0]}=" there for an empty value. '
             "Nothing was changed"
         )
+    attention.add(translation.notices_of(stack.services))
     translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
     if not services and origin.name == origin.directory.name.lower():
-        warn(map(one_line, _same_projects(client, stack)))
+        attention.warn(_same_projects(client, stack))
     prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
     known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
     orphans = sorted({service.spec.name for service in services} - known)
     if orphans and not prune and not origin.is_set("COMPOSE_IGNORE_ORPHANS"):
-        listed = ", ".join(orphans)
-        warn([f"Found orphan services ({listed}) for this project: --remove-orphans removes them"])
+        text = f"Found orphan services ({', '.join(orphans)}) for this project"
+        attention.add([Notice(text, "--remove-orphans removes them")])
     flags = {
         "prune": prune,
         "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
@@ -109,7 +114,6 @@ def deploy_project(
     obstacle = deployed.obstacle or deployed.file_obstacle
     for line in news(plan, translation.mounts, obstacle, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
-    warn(map(one_line, translation.notices_of(stack.services)))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn_of_stale_files(client, list(stack.services.values()), translation)
 
@@ -127,7 +131,7 @@ def _same_projects(client: Client, stack: Stack) -> Iterator[str]:
 
 
 def warn_of_stale_files(client: Client, specs: Sequence[pb.ServiceSpec], translation: Translation) -> None:
-    warn(map(one_line, stale_file_warnings(specs, client.find(pb.Node), translation.databases)))
+    attention.add(stale_file_notices(specs, client.find(pb.Node), translation.databases))
 
 
 class Swarm(NamedTuple):

@@ -12,6 +12,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
@@ -82,7 +83,7 @@ def carry_out(
         result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
     with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
-        progress = _Terminal(client, stack.name, waiting, given)
+        progress = _Terminal(client, plan, waiting, given)
         deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
             result_of(deployment.run())
@@ -134,9 +135,9 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
 class _Terminal:
     """The `Progress` of a command."""
 
-    def __init__(self, client: Client, stack: str, waiting: ServiceWaiter, given: Mapping[str, Any]) -> None:
+    def __init__(self, client: Client, plan: Plan, waiting: ServiceWaiter, given: Mapping[str, Any]) -> None:
         self._client = client
-        self._stack = stack
+        self._plan = plan
         self._waiting = waiting
         self._given = given
         self._display = display_for(quiet=given["quiet"])
@@ -147,11 +148,14 @@ class _Terminal:
         click.echo(text)
 
     def warn(self, text: str) -> None:
-        click.echo(text, err=True)
+        if text in self._plan.warnings:
+            attention.warn_first([text])
+        else:
+            attention.warn([text])
 
     async def wait_for_former_tasks(self, names: Set[str]) -> None:
         timeout, quiet = self._given["wait_timeout"], self._given["quiet"]
-        wait_for_former_tasks(self._client, self._stack, names, timeout, quiet=quiet)
+        wait_for_former_tasks(self._client, self._plan.stack.name, names, timeout, quiet=quiet)
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
         self._followed[key] = self._waiting.add(service, is_changed=is_changed, must_complete=must_complete)

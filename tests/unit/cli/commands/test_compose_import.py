@@ -172,7 +172,7 @@ def test_only_a_first_up_that_leaves_data_behind_names_the_command(tmp_path, sou
 
     def words(files):
         translation = translated(tmp_path, text, files)
-        return " ".join([*translation.mounts, *translation.notices_of(["web"])])
+        return " ".join([*translation.mounts, *map(str, translation.notices_of(["web"]))])
 
     assert "swarmlet compose import" not in words({})
     assert "swarmlet compose import" in words({"data/app.db": b"SQLite format 3\0"})

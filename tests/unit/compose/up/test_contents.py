@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.compose.up.archive import read_archive
 from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.stale_files import stale_file_warnings
+from swarmlet.compose.up.stale_files import stale_file_notices
 from swarmlet.runtime.folder_files import path_key
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
@@ -30,7 +30,7 @@ def sent(translation):
 
 
 def said(translation):
-    return "\n".join(translation.notices_of(["web"]))
+    return "\n".join(map(str, translation.notices_of(["web"])))
 
 
 def clone(folder, *options):
@@ -227,7 +227,7 @@ def test_stale_files_are_named_with_their_cause_and_no_database_is_to_be_removed
         conflict_count=5,
     )
 
-    database, edited, imported, more = stale_file_warnings(specs, [node], {"shop_dir-d": {"app.db"}})
+    database, edited, imported, more = map(str, stale_file_notices(specs, [node], {"shop_dir-d": {"app.db"}}))
 
     assert database.endswith("a database in use is never replaced: app.db")
     assert "a task has written there too: edited. For the project's version, remove" in edited
