@@ -343,15 +343,19 @@ class GetNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REFERENCE_FIELD_NUMBER: _builtins.int
+    SKIPS_FORMER_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
+    skips_former: _builtins.bool
+    """The name of a host that has joined again means its present node. Not for those who remove or demote it."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
+        skips_former: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference", "skips_former", b"skips_former"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2707,11 +2711,19 @@ class MoveVolumeRequest(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     CANCEL_FIELD_NUMBER: _builtins.int
+    TAKES_OTHERS_FIELD_NUMBER: _builtins.int
+    ACCEPTED_CLAIM_IDS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     name: _builtins.str
     replica: _builtins.int
     node: _builtins.str
     cancel: _builtins.bool
+    takes_others: _builtins.bool
+    """Also moves the other volumes of its services. If there are any, the first answer is a proposal."""
+    @_builtins.property
+    def accepted_claim_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The `claim_ids` of a proposal that the user has accepted."""
+
     def __init__(
         self,
         *,
@@ -2720,10 +2732,12 @@ class MoveVolumeRequest(_message.Message):
         replica: _builtins.int = ...,
         node: _builtins.str = ...,
         cancel: _builtins.bool = ...,
+        takes_others: _builtins.bool = ...,
+        accepted_claim_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_claim_ids", b"accepted_claim_ids", "cancel", b"cancel", "name", b"name", "node", b"node", "operation_id", b"operation_id", "replica", b"replica", "takes_others", b"takes_others"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2731,30 +2745,48 @@ Global___MoveVolumeRequest: _TypeAlias = MoveVolumeRequest  # noqa: Y015
 
 @_typing.final
 class MoveVolumeResponse(_message.Message):
-    """The move has begun; its progress is in the claim."""
+    """The move has begun, unless this is a proposal; its progress is in the claims."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CLAIM_ID_FIELD_NUMBER: _builtins.int
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    CLAIM_IDS_FIELD_NUMBER: _builtins.int
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
+    IS_PROPOSAL_FIELD_NUMBER: _builtins.int
+    WAS_MOVED_FIELD_NUMBER: _builtins.int
     claim_id: _builtins.str
+    operation_id: _builtins.str
+    """That of an earlier request, if that is moving the volume to this node already."""
+    is_proposal: _builtins.bool
+    """Nothing has begun: a user is to read the warnings first."""
+    was_moved: _builtins.bool
+    """An earlier move has taken the volume to this node."""
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those that start again when it is done."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def claim_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of all volumes that move together, `claim_id` first. Empty from older leaders, like the fields below."""
+
     def __init__(
         self,
         *,
         claim_id: _builtins.str = ...,
         service_ids: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        claim_ids: _abc.Iterable[_builtins.str] | None = ...,
+        operation_id: _builtins.str = ...,
+        is_proposal: _builtins.bool = ...,
+        was_moved: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim_id", b"claim_id", "service_ids", b"service_ids", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim_id", b"claim_id", "claim_ids", b"claim_ids", "is_proposal", b"is_proposal", "operation_id", b"operation_id", "service_ids", b"service_ids", "warnings", b"warnings", "was_moved", b"was_moved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4389,11 +4421,14 @@ class SwarmJoinResponse(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     RUNTIME_NOTE_FIELD_NUMBER: _builtins.int
+    FORMER_NOTE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     runtime_note: _builtins.str
     """As in SwarmInitResponse."""
+    former_note: _builtins.str
+    """As in IssueCertificateResponse."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -4402,11 +4437,12 @@ class SwarmJoinResponse(_message.Message):
         node_id: _builtins.str = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
         runtime_note: _builtins.str = ...,
+        former_note: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role", "runtime_note", b"runtime_note", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_note", b"former_note", "node_id", b"node_id", "role", b"role", "runtime_note", b"runtime_note", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2366,6 +2366,32 @@ class AutoscaleStatus(_message.Message):
 Global___AutoscaleStatus: _TypeAlias = AutoscaleStatus  # noqa: Y015
 
 @_typing.final
+class RebalanceResult(_message.Message):
+    """What the last rebalance of a service has left as it was."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Why tasks stay although a move would help, or what the request still waits for; else empty."""
+    has_failed: _builtins.bool
+    """A task did not come to run on its new node."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        has_failed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_failed", b"has_failed", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RebalanceResult: _TypeAlias = RebalanceResult  # noqa: Y015
+
+@_typing.final
 class BudgetWait(_message.Message):
     """Why a task that an update, a drain or a rebalance would stop keeps running: see DisruptionBudget."""
 
@@ -2410,6 +2436,7 @@ class Service(_message.Message):
     JOB_STATUS_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
     REBALANCE_ASKED_FIELD_NUMBER: _builtins.int
+    REBALANCE_RESULT_FIELD_NUMBER: _builtins.int
     AUTOSCALE_STATUS_FIELD_NUMBER: _builtins.int
     FOLLOW_STATUS_FIELD_NUMBER: _builtins.int
     ROLLED_BACK_DIGESTS_FIELD_NUMBER: _builtins.int
@@ -2449,6 +2476,10 @@ class Service(_message.Message):
     @_builtins.property
     def rebalance_asked(self) -> _timestamp_pb2.Timestamp:
         """A user asked to even out its tasks over the nodes; absent once no move helps any more."""
+
+    @_builtins.property
+    def rebalance_result(self) -> Global___RebalanceResult:
+        """Absent from the request until it has ended, or has to wait for long."""
 
     @_builtins.property
     def autoscale_status(self) -> Global___AutoscaleStatus: ...
@@ -2493,6 +2524,7 @@ class Service(_message.Message):
         job_status: Global___JobStatus | None = ...,
         spec_version: Global___Version | None = ...,
         rebalance_asked: _timestamp_pb2.Timestamp | None = ...,
+        rebalance_result: Global___RebalanceResult | None = ...,
         autoscale_status: Global___AutoscaleStatus | None = ...,
         follow_status: Global___FollowStatus | None = ...,
         rolled_back_digests: _abc.Iterable[_builtins.str] | None = ...,
@@ -2503,9 +2535,9 @@ class Service(_message.Message):
         rehearsal_status: Global___BackupStatus | None = ...,
         budget_wait: Global___BudgetWait | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2803,6 +2835,7 @@ class Task(_message.Message):
     START_AFTER_FIELD_NUMBER: _builtins.int
     RUNNING_SINCE_FIELD_NUMBER: _builtins.int
     MOVES_FROM_FIELD_NUMBER: _builtins.int
+    MOVES_TO_FIELD_NUMBER: _builtins.int
     TAKES_PLACE_OF_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
@@ -2824,6 +2857,8 @@ class Task(_message.Message):
     """Copies of the service's facts, so that a task can be run when its service is gone."""
     moves_from: _builtins.str
     """A task of the same slot on another node, which it takes the place of once it runs."""
+    moves_to: _builtins.str
+    """With `moves_from`: the id of the node that it is to get. An older leader chooses one itself."""
     takes_place_of: _builtins.str
     """A task of the same slot that has to stop before this one starts. It goes on until this one
     is READY, and what it uses of its node is counted as free for this one.
@@ -2915,6 +2950,7 @@ class Task(_message.Message):
         start_after: _timestamp_pb2.Timestamp | None = ...,
         running_since: _timestamp_pb2.Timestamp | None = ...,
         moves_from: _builtins.str = ...,
+        moves_to: _builtins.str = ...,
         takes_place_of: _builtins.str = ...,
         restarts: _builtins.int = ...,
         left_volumes_on: _builtins.str = ...,
@@ -2927,7 +2963,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
