@@ -1,4 +1,4 @@
-"""Asks git which files of a folder belong to the project. Only reads."""
+"""Asks git about the files and commits of a project's checkout. Only reads."""
 
 from __future__ import annotations
 
@@ -11,9 +11,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
-_OF_A_HOOK = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
-"""In a hook they may be relative, or name another repository than the folder's."""
+_DROPPED_VARIABLES = (
+    *("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"),
+    *("GIT_CEILING_DIRECTORIES", "GIT_LITERAL_PATHSPECS"),
+)
+"""They would make git answer for another repository than the folder's, as in a hook, or for none."""
+_QUESTIONS = ("check-ignore", "merge-base", "rev-parse")
+"""The commands whose status 1 says that nothing has matched."""
+_MESSAGE_CHARACTERS_MAX = 500
 
 
 class GitFailed(Exception):
@@ -63,12 +70,12 @@ def committed_blobs(folder: Path) -> dict[Path, set[str]]:
 
 def find_checkout(folder: Path, project: Path) -> Checkout | None:
     """Returns None if no repository tracks anything of the folder or of its project. Raises GitFailed."""
-    repository = _repository(folder)
+    repository = repository_of(folder)
     if repository is None or not folder.is_dir():
         return None
     files = frozenset(folder / name for name in _git(folder, "ls-files", "-z", "--recurse-submodules"))
     # A repository further up, such as one of the home folder, may have nothing to do with the project.
-    if not files and not (repository == _repository(project) and _git(project, "ls-files", "-z")):
+    if not files and not (repository == repository_of(project) and _git(project, "ls-files", "-z")):
         return None
     return Checkout(folder, files, frozenset(parent for file in files for parent in file.parents))
 
@@ -76,26 +83,69 @@ def find_checkout(folder: Path, project: Path) -> Checkout | None:
 def head_commit(folder: Path) -> str:
     """Returns the commit that is checked out; empty if git cannot say."""
     with suppress(GitFailed, OSError):
-        if _repository(folder) is not None:
-            return "".join(_git(folder, "rev-parse", "--verify", "--quiet", "HEAD")).strip()
+        if repository_of(folder) is not None:
+            return _word(folder, "rev-parse", "--verify", "--quiet", "HEAD")
     return ""
 
 
-def is_behind(folder: Path, commit: str) -> bool:
-    """Whether the commit comes after the one that is checked out, or this repository has never seen it.
+def lacks_commit(folder: Path, commit: str) -> bool:
+    """Whether what is checked out lacks the changes of the commit; False if git cannot say.
 
-    One on another branch, or one that was amended, does not count. A shallow clone cannot tell.
+    A commit that was amended or rebased in this checkout does not count.
     """
     if not re.fullmatch("[0-9a-f]+", commit):
         return False
     with suppress(GitFailed):
-        if not _git(folder, "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"):
-            return "".join(_git(folder, "rev-parse", "--is-shallow-repository")).strip() == "false"
-        return bool(_git(folder, "rev-list", "--max-count=1", "--ancestry-path", f"HEAD..{commit}"))
+        is_shallow = _word(folder, "rev-parse", "--is-shallow-repository") != "false"
+        if not has_commit(folder, commit):
+            return not is_shallow
+        if is_shallow and not _word(folder, "merge-base", "HEAD", commit):
+            return False
+        if not _word(folder, "rev-list", "-n1", "--cherry-pick", "--right-only", f"HEAD...{commit}", "--"):
+            return False
+        is_later = bool(_word(folder, "rev-list", "-n1", "--ancestry-path", f"HEAD..{commit}", "--"))
+        return is_later or not _was_rewritten(folder, commit)
     return False
 
 
-def _repository(folder: Path) -> Path | None:
+def has_commit(folder: Path, commit: str) -> bool:
+    """Whether the repository has the commit, on any branch. Raises GitFailed."""
+    return bool(_word(folder, "rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"))
+
+
+def _was_rewritten(folder: Path, commit: str) -> bool:
+    """Whether the present branch has once been at the commit, and no branch or tag has it now."""
+    branch = _word(folder, "rev-parse", "--symbolic-full-name", "HEAD")
+    if commit not in _word(folder, "rev-list", "--walk-reflogs", branch, "--").split():
+        return False
+    return not _word(folder, "for-each-ref", "--contains", commit, "refs/heads", "refs/remotes", "refs/tags")
+
+
+class IndexEntry(NamedTuple):
+    path: Path
+    commit: str
+    """Of a submodule; empty for a file."""
+    is_skipped: bool
+    """Whether git leaves it out of the working tree, as in a sparse checkout."""
+
+
+def read_index(repository: Path) -> list[IndexEntry]:
+    """Returns the entries of the repository's index, without those of its submodules. Raises GitFailed."""
+    entries = {}
+    for line in _git(repository, "ls-files", "-z", "-t", "--stage"):
+        details, _, name = line.partition("\t")
+        tag, mode, object_id, _ = details.split()
+        entries[name] = IndexEntry(repository / name, object_id if mode == "160000" else "", tag == "S")
+    return [*entries.values()]
+
+
+def files_of_lfs(repository: Path) -> set[Path]:
+    """Returns the files that the repository keeps in Git LFS. Raises GitFailed."""
+    return {repository / name for name in _git(repository, "ls-files", "-z", "--", ":(attr:filter=lfs)")}
+
+
+def repository_of(folder: Path) -> Path | None:
+    """Returns the nearest folder with `.git` around the path, which need not exist."""
     real = folder.resolve()
     return next((each for each in (real, *real.parents) if os.path.lexists(each / ".git")), None)
 
@@ -105,14 +155,22 @@ def blob_ids(data: bytes) -> set[str]:
     return {hashlib.sha1(blob, usedforsecurity=False).hexdigest(), hashlib.sha256(blob).hexdigest()}
 
 
+def _word(folder: Path, *arguments: str) -> str:
+    return "".join(_git(folder, *arguments)).strip()
+
+
 def _git(folder: Path, *arguments: str, stdin: bytes = b"") -> list[str]:
-    """Returns the words of the output. Status 1 is no failure: it says that nothing has matched."""
-    variables = {name: value for name, value in os.environ.items() if name not in _OF_A_HOOK}
+    """Returns the words of the output. Raises GitFailed."""
+    variables = {name: value for name, value in os.environ.items() if name not in _DROPPED_VARIABLES}
+    variables["GIT_DISCOVERY_ACROSS_FILESYSTEM"] = "1"
     command = ["git", "-C", str(folder), *arguments]
     try:
         done = subprocess.run(command, input=stdin, capture_output=True, env=variables, check=False)
     except OSError as error:
         raise GitFailed(f"cannot run git: {error.strerror}") from None
-    if done.returncode not in (0, 1):
-        raise GitFailed(done.stderr.decode(errors="replace").strip().partition("\n")[0])
+    is_denial = done.returncode == 1 and arguments[0] in _QUESTIONS
+    if done.returncode and not is_denial:
+        # All lines, since the later ones may have git's advice.
+        message = " ".join(done.stderr.decode(errors="replace").split())
+        raise GitFailed(message[:_MESSAGE_CHARACTERS_MAX] or f"it ends with status {done.returncode}")
     return [os.fsdecode(word) for word in done.stdout.split(b"\0") if word]

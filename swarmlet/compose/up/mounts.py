@@ -18,6 +18,7 @@ from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
 from swarmlet.compose.up.archive import Archive, pack, read_member
+from swarmlet.compose.up.completeness import Use
 from swarmlet.compose.up.contents import HOW_TO_IMPORT, Contents, listed
 from swarmlet.compose.up.deployed import SOURCE_LABEL, Deployed
 from swarmlet.compose.up.folders import CannotSend
@@ -127,6 +128,17 @@ class Mounts:
                 if result.startswith(f"{pinned}volume "):
                     result += self._backup_note(name, mount)
                 self.lines.append(f"{name}: {shown and f'{shown} at '}{mount.get('target')}: {result}")
+
+    def uses(self) -> list[Use]:
+        """Returns what the selected services mount of this computer, without what is listed as data."""
+        sources = self._sources
+        data = {path for path, kind in sources.chosen.items() if kind is Kind.DATA}
+        return [
+            Use.without(Path(mount["source"]), {*data, *sources.covered(name, mount)})
+            for name in self._project.section("services")
+            for mount in sources.mounts[name]
+            if sources.is_local(mount) and Path(mount["source"]) not in data
+        ]
 
     def _note_missing(self, service: str, mount: Mount) -> None:
         key, remote = mount.get("source", ""), self._deployed.remote_volumes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from swarmlet.compose.convert import (
 from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
+from swarmlet.compose.up.completeness import Use, build_uses, check_checkout
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.kinds import Mount
 from swarmlet.compose.up.mounts import Mounts, Source
@@ -62,6 +63,8 @@ class Translation:
     """By service: why a node might delete files that git did not track."""
     edited: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     """By config of a mount: the paths that differ from the deployed ones, if the config does."""
+    checkout_notices: Sequence[Notice] = ()
+    """What the checkout lacks, although it can be deployed."""
 
     def notices_of(self, keys: Iterable[str]) -> list[Notice]:
         """Those of these services, each once."""
@@ -85,9 +88,16 @@ class Translation:
 
 
 def translate(
-    application: Application, deployed: Deployed, *, removes_untracked: bool = False
+    application: Application,
+    deployed: Deployed,
+    *,
+    removes_untracked: bool = False,
+    built: Iterable[str] = (),
 ) -> Translation:
-    """Translates a Compose application to a stack. Raises ComposeError with all errors of the project."""
+    """Translates a Compose application to a stack. `built` are the services whose images will be built.
+
+    Raises FailedPrecondition for an incomplete checkout, and ComposeError with all errors of the project.
+    """
     name = application.origin.name
     project = replace(application.project, stack=name)
     services = project.section("services")
@@ -96,6 +106,9 @@ def translate(
     mounts = Mounts(
         application, _mounts(application, project, declared), deployed, removes_untracked=removes_untracked
     )
+    # First, since the errors of a mount that lacks its files would mislead.
+    uses = [*mounts.uses(), *_file_uses(project), *build_uses(_builds(application, built))]
+    checkout_notices = check_checkout(application.origin.directory, uses)
     every = {**application.inactive, **services}
     completing = awaited_to_complete(every)
     rewritten = {}
@@ -142,14 +155,30 @@ def translate(
         mounts.copied,
         risks=mounts.risks,
         edited=mounts.edited,
+        checkout_notices=checkout_notices,
     )
 
 
 def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> Stack:
     """Gives the stack the builds of these services, of the images that they name, and of their bases."""
+    builds, images = _builds(application, keys), _images(application)
+    return replace(stack, builds=builds, images=images, variables=application.project.variables)
+
+
+def check_contexts(application: Application, keys: Iterable[str]) -> None:
+    """Raises FailedPrecondition if the checkout lacks a part of what these services are built from."""
+    check_checkout(application.origin.directory, [*build_uses(_builds(application, keys))])
+
+
+def _images(application: Application) -> dict[str, str]:
+    every = {**application.inactive, **application.project.section("services")}
+    name = application.origin.name
+    return {key: each.get("image") or f"{name}-{key}".lower() for key, each in every.items()}
+
+
+def _builds(application: Application, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
     active = application.project.section("services")
-    every = {**application.inactive, **active}
-    images = {key: each.get("image") or f"{stack.name}-{key}".lower() for key, each in every.items()}
+    every, images = {**application.inactive, **active}, _images(application)
     pulled = {key for key, each in every.items() if each.get("pull_policy") == "always" and "image" in each}
     builds = {key: each["build"] for key, each in every.items() if "build" in each and key not in pulled}
     # The build of a profile, such as one for development, must not replace an image unasked.
@@ -160,7 +189,15 @@ def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> 
         if key and key not in needed:
             needed[key] = builds[key]
             left += service_contexts(builds[key]).values()
-    return replace(stack, builds=needed, images=images, variables=application.project.variables)
+    return needed
+
+
+def _file_uses(project: Project) -> Iterator[Use]:
+    """Yields the files of the secrets and configs that the services get."""
+    for kind in ("secrets", "configs"):
+        for reference in (each for s in project.section("services").values() for each in s.get(kind, ())):
+            if file := project.section(kind).get(reference["source"], {}).get("file"):
+                yield Use(Path(file), needs_git=False)
 
 
 def _is_unwatched_one_shot(services: Mapping[str, Any], key: str, spec: pb.ServiceSpec) -> bool:

@@ -16,14 +16,14 @@ from swarmlet.cli.losses import Warnings
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose.up.discovery import Origin
-from swarmlet.compose.up.git import is_behind
+from swarmlet.compose.up.git import lacks_commit
 from swarmlet.stack.history import read_histories
 
 
 def warn_if_behind(client: Client, origin: Origin, *, asks: bool) -> None:
     """Raises CliError if a user at a terminal declines. An earlier commit may be meant, so scripts go on."""
     deployed = _deployed_commit(client, origin.name)
-    if deployed and is_behind(origin.directory, deployed):
+    if deployed and lacks_commit(origin.directory, deployed):
         text = (
             f"this checkout lacks commit {deployed[:12]}, which was deployed last, so its changes will be "
             'undone. To keep them, run "git pull" first'

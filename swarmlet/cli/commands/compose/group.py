@@ -172,11 +172,12 @@ def build(
     """Build the images of services for the nodes' platforms, and change no service"""
     from swarmlet.cli.images.build import build_images
     from swarmlet.compose.convert import Stack
-    from swarmlet.compose.up.translation import with_builds
+    from swarmlet.compose.up.translation import check_contexts, with_builds
 
     application = project.read(args)
     application.project.findings.check()
     keys = args if args and not with_dependencies else application.project.section("services")
+    check_contexts(application, keys)
     stack = with_builds(Stack(application.origin.name, (), (), (), (), {}, {}), application, keys)
     for section in stack.builds.values():
         section |= {name: True for name, is_on in switches.items() if is_on}

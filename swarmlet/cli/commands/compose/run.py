@@ -41,7 +41,7 @@ from swarmlet.compose.syntax import split_volume
 from swarmlet.compose.up.kinds import LOCAL
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.translation import Translation, with_builds
+from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_second_server
 from swarmlet.rules.storage import storages
@@ -111,6 +111,7 @@ def _prepare(
     spec.ClearField("endpoint_spec")
     own = with_only(replace(stack, services={**stack.services, key: spec}), [key])
     dependencies = [] if given["no_deps"] else _dependencies(stack, key)
+    check_contexts(application, [key, *dependencies])
     translation.check_volumes([key, *dependencies], allows_loss=given["allow_data_loss"])
     if not given["allow_data_loss"]:
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)

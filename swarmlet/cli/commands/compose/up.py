@@ -67,7 +67,13 @@ def deploy_project(
             selected[key]["deploy"] = {**selected[key].get("deploy", {}), "replicas": int(count)}
         client = options.connect()
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
-        translation = translate(application, deployed, removes_untracked=given["remove_untracked"])
+        changing = keys if keys and given["no_deps"] else [*selected]
+        translation = translate(
+            application,
+            deployed,
+            removes_untracked=given["remove_untracked"],
+            built=() if given["no_build"] else changing,
+        )
     finally:
         attention.warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
@@ -78,7 +84,7 @@ def deploy_project(
             f'.env file that the project was deployed with, or write "{lost[0]}=" there for an empty value. '
             "Nothing was changed"
         )
-    attention.add(translation.notices_of(stack.services))
+    attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])
     translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:

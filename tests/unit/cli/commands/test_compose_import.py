@@ -112,7 +112,7 @@ def test_a_folder_brings_what_no_commit_has_and_then_takes_the_project_s_files(t
             ["-c", "user.name=T", "-c", "user.email=t@example.com", "commit", "-m", "m"],
         ):
             subprocess.run(["git", *words], cwd=project, check=True, capture_output=True)
-    (project / "site/once").unlink()
+    subprocess.run(["git", "rm", "site/once"], cwd=project, check=True, capture_output=True)
     server = Server([a_container("web", ("/opt/shop/site", "/site"))])
     (item,) = discovered(project, 'volumes: ["./site:/site", /site/node_modules]', server).items
     old = {"./": "", "index": "1", "flows": "saved", "once": "upload", ".git/": "", "node_modules/a": "a"}

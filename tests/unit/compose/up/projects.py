@@ -38,11 +38,11 @@ def an_application(folder, *, variables=None, selected=(), **options):
     )
 
 
-def translated(folder, text, files=None, *, deployed=None, removes_untracked=False, **given):
+def translated(folder, text, files=None, *, deployed=None, removes_untracked=False, built=(), **given):
     """The project "shop", whose compose.yaml is `text`."""
     write(folder, {"compose.yaml": text, **(files or {})})
     application = an_application(folder, project_name="shop", **given)
-    return translate(application, deployed or Deployed(), removes_untracked=removes_untracked)
+    return translate(application, deployed or Deployed(), removes_untracked=removes_untracked, built=built)
 
 
 def web(folder, keys, files=None, **given):

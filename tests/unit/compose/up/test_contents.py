@@ -147,16 +147,6 @@ def test_without_git_removals_are_named_and_spare_what_may_be_data(shop):
     assert "./d: removing 1 deployed file that this checkout lacks: b" in said(translation)
 
 
-def test_nothing_unknown_is_removed_while_git_fails(shop):
-    deployed = deployed_by(mounting(shop, "./d:/d", files={"d/a": "", "d/b": ""}))
-    (shop / "d/b").unlink()
-
-    translation = mounting(shop, "./d:/d", files={".git": "gitdir: gone"}, deployed=deployed)
-
-    assert sent(translation).keys() == {"a", "b"}
-    assert "not a git repository" in said(translation)
-
-
 def test_a_commit_or_another_checkout_alone_changes_nothing(shop):
     first = mounting(shop, "./d:/d", files={"d/a": "", "d/dist/b": "", "d/tmp/": ""})
     commit(shop, {".gitignore": "dist"})

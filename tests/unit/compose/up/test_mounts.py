@@ -73,7 +73,8 @@ def test_small_file_becomes_a_plain_config(tmp_path):
 def test_folder_arrives_with_modes_and_links_in_several_configs(tmp_path):
     big = random.Random(0).randbytes(1_500_000)
     write(
-        tmp_path, {"app/bin/run": "", "app/big": big, "app/empty/": "", "app/.git/HEAD": "", "app/é \n": ""}
+        tmp_path,
+        {"app/bin/run": "", "app/big": big, "app/empty/": "", "app/bin/.git/HEAD": "", "app/é \n": ""},
     )
     (tmp_path / "app/bin/run").chmod(0o751)
     (tmp_path / "app/start").symlink_to("bin/run")

@@ -1,0 +1,30 @@
+"""Says which paths a `.dockerignore` keeps out of a build's context."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+
+def ignore_rule(candidates: Sequence[Path]) -> Callable[[Path], bool]:
+    """Returns the test for a path relative to the context, by the first of the files that can be read."""
+
+    @cache
+    def matcher() -> Callable[[str], bool]:
+        # The library takes long to import, and a complete checkout never needs it.
+        from docker.utils.build import PatternMatcher
+
+        matches: Callable[[str], bool] = PatternMatcher(_patterns(candidates)).matches
+        return matches
+
+    return lambda path: matcher()(str(path))
+
+
+def _patterns(candidates: Sequence[Path]) -> list[str]:
+    for file in candidates:
+        with suppress(OSError):
+            lines = file.read_text(errors="replace").splitlines()
+            return [line.strip() for line in lines if not line.startswith("#")]
+    return []
