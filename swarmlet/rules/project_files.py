@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -45,6 +46,10 @@ FILE_LABEL: Final = "io.swarmlet.folder.file"
 """On a mount of such a volume, if the target gets only one file of it; that file's name."""
 DATA_LABEL: Final = "io.swarmlet.folder.data"
 """On the volume of a folder that gets none, if it lies in another or is for a user; that user."""
+DATA_VOLUMES_LABEL: Final = "io.swarmlet.folder.data-volumes"
+"""On a service: the volumes of its data folders, with commas. On the mounts, it would replace the tasks."""
+INNER_LABEL: Final = "io.swarmlet.folder.inner"
+"""On the mount of a subfolder's volume, which takes over what the volume around it has at that place."""
 COPIES_LABEL: Final = "io.swarmlet.folder.copies"
 """On a container whose writable folders were listed as only files: what it writes there is not kept."""
 
@@ -62,6 +67,11 @@ def is_project_file(file: pb.FileTarget) -> bool:
 def is_folder(mount: pb.Mount) -> bool:
     """Whether the mount is a volume with a project's files, which holds data only once a task has written."""
     return mount.type == pb.MOUNT_TYPE_VOLUME and FOLDER_LABEL in mount.volume_options.labels
+
+
+def data_volumes(service_labels: Mapping[str, str]) -> set[str]:
+    """The volumes of a service's data folders. Releases before level 7 have not named them."""
+    return set(service_labels.get(DATA_VOLUMES_LABEL, "").split(",")) - {""}
 
 
 def saved_files(container: pb.ContainerSpec) -> dict[str, str]:

@@ -32,6 +32,8 @@ KEPT_NAMES_MAX = 5
 """Few, since they may be names of uploads, and a server may serve the record."""
 _RECORD_BYTES_MAX = 8 << 20
 _CLOCK_TICK_NS = 10**9
+_NAME_BYTES_MAX = 230
+"""Leaves room for a suffix."""
 _KEY, _FINGERPRINT = slice(16), slice(48)
 """An entry's version is the digest of its path, that of its content, and its mode."""
 
@@ -129,6 +131,29 @@ class Folder:
                     return _move_entries(origin, root, "", own)
             except (FileNotFoundError, NotADirectoryError):
                 return True
+
+    def take_over(self, source: Path, below: PurePosixPath) -> None:
+        """Like `adopt`, but leaves nothing behind: of two different files, the moved one is renamed."""
+        with self._lock, _opened(self._directory) as root, suppress(FileNotFoundError, NotADirectoryError):
+            with _opened(source, *below.parts) as origin:
+                _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
+                own = {version[_FINGERPRINT] for version in _read_record(root).laid}
+                _move_entries(origin, root, "", own)
+                _move_rest(origin, root, "")
+
+    def make_mount_point(self, below: PurePosixPath) -> None:
+        """Makes the subfolder with its parent's owner. In a read-only mount, the engine cannot make it."""
+        for depth, name in enumerate(below.parts):
+            with suppress(FileExistsError, NotADirectoryError):
+                with _opened(self._directory, *below.parts[:depth]) as parent:
+                    os.mkdir(name, 0o755, dir_fd=parent)
+                    found = os.fstat(parent)
+                    os.chown(name, found.st_uid, found.st_gid, dir_fd=parent, follow_symlinks=False)
+
+    def is_new(self) -> bool:
+        """Whether it has no files, and the owner and mode that the engine gives a volume."""
+        with _opened(self._directory) as root:
+            return _is_as_made(root, self._directory.parent.stat().st_uid) and not any(_files(root))
 
     def adopt_copy(self, source: Path) -> bool:
         """Like `adopt`, for a directory that no task uses, on any file system. It is left as it is."""
@@ -237,7 +262,9 @@ class _Overlay:
         """Brings the open directory up to date; `entry` is the project's, unless it has dropped it."""
         if (entry := entry if path else self._project[""]["."]) is not None:
             is_new = path_key(path) not in self._laid
-            is_of_a_task = bool(path) and is_new and not self._is_as_the_engine_makes_it(folder)
+            is_of_a_task = (
+                bool(path) and is_new and not _is_as_made(folder, self._staging.parent.stat().st_uid)
+            )
             if not is_of_a_task and path_key(path) not in self._before.imported:
                 self._give(folder, ".", is_new=is_new)
                 if entry.version != self._laid.get(path_key(path)):
@@ -309,11 +336,6 @@ class _Overlay:
         found = os.fstat(parent)
         return (found.st_uid, found.st_gid) if self.inherits_owners else self.owner
 
-    def _is_as_the_engine_makes_it(self, folder: int) -> bool:
-        """Whether the open directory may be only a mount point, or a folder above one."""
-        found = os.fstat(folder)
-        return found.st_uid == self._staging.parent.stat().st_uid and stat.S_IMODE(found.st_mode) == 0o755
-
     def _keep(self, path: str, found: str) -> None:
         self.record.left.append(found)
         self.record.kept_count += 1
@@ -380,10 +402,20 @@ def _shown(path: str) -> str:
     return os.fsencode(path[1:]).decode(errors="replace")
 
 
+def _is_as_made(folder: int, engine_uid: int) -> bool:
+    """Whether the open directory has the owner and mode of a new volume or mount point."""
+    found = os.fstat(folder)
+    return found.st_uid == engine_uid and stat.S_IMODE(found.st_mode) == 0o755
+
+
 def _take_owner(origin: int, target: int, *, engine_uid: int) -> None:
-    """Gives an empty `target` the owner and mode of `origin`, unless that is only a mount point."""
+    """Gives an empty `target` the owner and mode of `origin`.
+
+    An empty `origin` may be only a mount point, so it does not displace an owner that was chosen.
+    """
     found = os.fstat(origin)
-    if (os.listdir(origin) or found.st_uid != engine_uid) and not os.listdir(target):
+    is_offered = found.st_uid != engine_uid and _is_as_made(target, engine_uid)
+    if (os.listdir(origin) or is_offered) and not os.listdir(target):
         os.fchown(target, found.st_uid, found.st_gid)
         os.fchmod(target, stat.S_IMODE(found.st_mode))
 
@@ -401,6 +433,22 @@ def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> 
         else:
             is_whole &= found == moved and len(found) == _FINGERPRINT.stop
     return is_whole
+
+
+def _move_rest(origin: int, target: int, path: str) -> None:
+    """Empties `origin` after `_move_entries`."""
+    for name in os.listdir(origin):
+        below = f"{path}/{name}"
+        found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
+        if found == moved == _folder_fingerprint(below):
+            with _opened(name, parent=origin) as source, _opened(name, parent=target) as destination:
+                _move_rest(source, destination, below)
+            os.rmdir(name, dir_fd=origin)
+        elif found == moved and len(found) == _FINGERPRINT.stop:
+            os.unlink(name, dir_fd=origin)
+        else:
+            other = os.fsencode(name)[:_NAME_BYTES_MAX] + f".conflict-{os.urandom(4).hex()}".encode()
+            os.rename(name, other, src_dir_fd=origin, dst_dir_fd=target)
 
 
 def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat_result]]:

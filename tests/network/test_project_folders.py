@@ -273,7 +273,7 @@ services:
         text = """
 services:
   app: {<<: *quick, user: "1000:1001", volumes: ["./key:/key:ro", "./data:/data", "./app.ini:/app.ini"]}
-  named: {<<: *quick, user: web, volumes: ["./filled:/etc", "./media:/media"]}
+  named: {<<: *quick, user: web, volumes: ["./empty:/empty", "./media:/media"]}
 """
         files = {"key": "private", "app.ini": "a", "data/.gitkeep": "", "media/a": ""}
         owned = project("owned", {"compose.yaml": QUICK + text, **files})
@@ -283,7 +283,7 @@ services:
 
         script = "cat /key; echo b >>/app.ini && >/data/x && busybox stat -c ' %a %u:%g' /key /data"
         assert owned.inside("app", script).split() == ["private", "600", "1000:1001", "755", "1000:1001"]
-        assert owned.inside("named", "busybox stat -c %u:%g /etc/passwd /media").split() == ["100:101"] * 2
+        assert owned.inside("named", "busybox stat -c %u:%g /empty /media").split() == ["100:101"] * 2
         assert "owned_dir-data" in owned.claims()
 
     def test_a_new_image_s_libraries_are_not_hidden_but_an_empty_volume_is_passed_on(self, lab, project):
@@ -349,7 +349,7 @@ def test_an_upgraded_project_keeps_its_saved_file_and_its_untracked_uploads(old_
     up_with_old_client(notes)
     shutil.rmtree(notes.folder / "site/uploads")
     git(notes.folder, "rm", "site/c")
-    assert "to keep it, upgrade all managers" in notes.up()
+    assert "To keep it, upgrade all managers" in notes.up()
     notes.inside("web", "echo 7 >/config")
 
     upgrade(old_lab)
@@ -366,7 +366,7 @@ def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_l
     shop = Project(lab, tmp_path / "shop", SHOP)
     assert "What a task writes there is lost" in up_with_old_client(shop)
     shop.upload()
-    assert "to keep it, upgrade all managers" in shop.up()
+    assert "To keep it, upgrade all managers" in shop.up()
     assert shop.get("/uploads/upload0") == "upload0"
 
     upgrade(lab)

@@ -10,6 +10,7 @@ from pathlib import Path
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
 from swarmlet.compose.up.archive import read_archive
+from swarmlet.compose.up.layout import Layout
 from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names, is_folder
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
@@ -41,6 +42,7 @@ class Deployed:
     """Those of NFS or plugins; None if a node may have a volume that it does not report."""
     older_holders: Mapping[str, str] = field(default_factory=dict)
     """By folder, a node with its files that removes all that the next archive lacks, tracked or not."""
+    layout: Layout = field(default_factory=Layout)
 
 
 def find_deployed(
@@ -85,6 +87,7 @@ def find_deployed(
             if copy.has_files and node.description.feature_level < SAVED_FILES_LEVEL
         },
         pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
+        layout=Layout({service.spec.name: service.spec for service in services}, volumes, nodes),
     )
 
 

@@ -86,11 +86,9 @@ def list_entries(source: Path, hidden: Set[Path], withholds: Withholds | None = 
     entries = [(source, source.stat() if source.exists() else _EMPTY_FOLDER)]
     size = entries[0][1].st_size
     for path, found in _walk(source, hidden, withholds) if source.is_dir() else ():
-        if stat.S_ISLNK(found.st_mode):
-            _check_link(source, path)
-        elif stat.S_ISREG(found.st_mode):
+        if stat.S_ISREG(found.st_mode):
             size += found.st_size
-        elif not stat.S_ISDIR(found.st_mode):
+        elif not (stat.S_ISDIR(found.st_mode) or stat.S_ISLNK(found.st_mode)):
             continue  # sockets and pipes belong to programs of this computer
         entries.append((path, found))
         check_limits(len(entries), size)
@@ -142,10 +140,3 @@ def _walk(
                 yield path, found
             if stat.S_ISDIR(found.st_mode) and path not in hidden and not is_withheld:
                 left.append(path)
-
-
-def _check_link(source: Path, link: Path) -> None:
-    target, name = link.readlink(), link.relative_to(source)
-    leaves = target.is_absolute() or os.path.normpath(name.parent / target).split("/")[0] == ".."
-    if leaves or not Path(os.path.realpath(link)).is_relative_to(os.path.realpath(source)):
-        raise CannotSend(f"has a link that leads outside of it ({name} -> {target})")

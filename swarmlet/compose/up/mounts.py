@@ -23,17 +23,23 @@ from swarmlet.compose.up.contents import HOW_TO_IMPORT, Contents, listed
 from swarmlet.compose.up.deployed import SOURCE_LABEL, Deployed
 from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
+from swarmlet.compose.up.links import stray_link
 from swarmlet.compose.up.names import object_name, service_name
+from swarmlet.compose.up.nesting import INNER, SECONDARY, is_pinned, shown
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.sources import Sources, may_create, slug
+from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import (
     COPIES_LABEL,
     DATA_LABEL,
+    DATA_VOLUMES_LABEL,
     FILE_LABEL,
     FOLDER_LABEL,
+    INNER_LABEL,
     PACKED_BYTES_MAX,
     PART_BYTES,
     PROJECT_BYTES_MAX,
+    data_volumes,
 )
 from swarmlet.rules.storage import is_data_path
 from swarmlet.rules.volumes import is_local
@@ -84,8 +90,8 @@ class Mounts:
         """The paths of the project of which each task gets a copy."""
         self.lines: list[str] = []
         """For the user: what became of each mount."""
-        self.notices: dict[str, list[str]] = {}
-        """By service: the files that are removed, kept or not sent."""
+        self.notices: dict[str, list[Notice | str]] = {}
+        """By service: what needs attention."""
         self.databases: dict[str, set[str]] = {}
         """By volume: the paths of the databases among the project's files."""
         self.edited: dict[str, list[Path]] = {}
@@ -98,9 +104,10 @@ class Mounts:
     def translate(self, name: str, service: dict[str, Any]) -> None:
         """Gives the stack's service its `volumes`, and additional `configs`. Records errors."""
         service["volumes"] = []
-        pinned = "pinned " if _is_pinned(self._services[name]) else ""
+        pinned = "pinned " if is_pinned(self._services[name]) else ""
+        self.notices.setdefault(name, []).extend(self._sources.nesting.notices.get(name, ()))
         for mount in self._sources.mounts[name]:
-            source, shown = Path(mount.get("source", "")), self._shown(mount)
+            source, written = Path(mount.get("source", "")), self._shown(mount)
             try:
                 if not self._sources.is_local(mount):
                     service["volumes"].append(mount)
@@ -110,6 +117,7 @@ class Mounts:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
                     result = pinned + self._describe_data(source)
                     self._note_committed(name, mount)
+                    self._note_image_files(name, mount)
                 else:
                     references, result = self._files(name, mount)
                     service["configs"] += references
@@ -118,16 +126,56 @@ class Mounts:
                         service["volumes"].append(self._volume(mount, {FOLDER_LABEL: "", **single}))
                     elif source in self._sources.chosen and source.is_dir() and not mount.get("read_only"):
                         service["labels"] = {**service.get("labels", {}), COPIES_LABEL: ""}
-                    result += self._describe_writes(name, mount) + self._describe_copies(source)
+                    result += self._describe_writes(name, mount)
+                    self._note_copies(name, mount)
             except CannotSend as error:
-                self._project.refuse(("services", name, "volumes"), f"service {name}: {shown} {error}")
+                self._project.refuse(("services", name, "volumes"), f"service {name}: {written} {error}")
             except OSError as error:
-                text = f"service {name}: cannot read {error.filename or shown}: {error.strerror}"
+                text = f"service {name}: cannot read {error.filename or written}: {error.strerror}"
                 self._project.refuse(("services", name, "volumes"), text)
             else:
                 if result.startswith(f"{pinned}volume "):
                     result += self._backup_note(name, mount)
-                self.lines.append(f"{name}: {shown and f'{shown} at '}{mount.get('target')}: {result}")
+                self.lines.append(f"{name}: {written and f'{written} at '}{mount.get('target')}: {result}")
+        self._mark_data(name, service)
+
+    def _mark_data(self, name: str, service: dict[str, Any]) -> None:
+        """Names the service's data folders for its nodes."""
+        data = [m for m in self._sources.mounts[name] if self._sources.is_local(m) and self._is_data(m)]
+        if names := sorted({self._sources.volume_name(Path(mount["source"])) for mount in data}):
+            labels = service["deploy"].get("labels", {})
+            service["deploy"]["labels"] = {**labels, DATA_VOLUMES_LABEL: ",".join(names)}
+        volumes = (mount for mount in self._sources.mounts[name] if mount["type"] == "volume")
+        written = [m for m in (*data, *(m for m in volumes if m.get("source"))) if not m.get("read_only")]
+        if written and all(mount.get(SECONDARY) for mount in written):
+            # That a database lies in its folder of code must not keep a service from having replicas.
+            service[EXTENSION] = {"single_writer": False, **service.get(EXTENSION, {})}
+
+    def _is_data(self, mount: Mount) -> bool:
+        return Path(mount["source"]) in self._data
+
+    def _note_image_files(self, service: str, mount: Mount) -> None:
+        """Notes a data folder that gets the image's files, or may have got them, as with older releases."""
+        layout, target = self._deployed.layout, mount.get("target", "")
+        volume = self._sources.volume_name(Path(mount["source"]))
+        name, node = service_name(self._stack, service), layout.older_node(volume)
+        labels = layout.specs.get(name, pb.ServiceSpec()).labels
+        if volume not in self._deployed.volumes and node and not mount.get(SECONDARY):
+            text = f"on {node}, the new volume starts with the image's files at {target}"
+        elif name in layout.specs and layout.mounts_of(name).get(target) == volume:
+            if volume in data_volumes(labels) or not layout.is_filled_by_engine(volume):
+                return
+            text = f"volume {volume} was started with the image's files at {target}, if the image had any"
+        else:
+            return
+        image = self._services[service].get("image", "IMAGE")
+        listing = shlex.join(["docker", "run", "--rm", "--entrypoint", "ls", image, "-A", target])
+        first = f"run this version of Swarmlet as root on {node}, " if node else ""
+        remedy = (
+            f'Under Compose the folder lacks them. "{listing}" names them. If they are in the way, {first}'
+            f'remove them in a task, and run "swarmlet compose up --force-recreate {service}"'
+        )
+        self.notices[service].append(Notice(f"{self._shown(mount)}: {text}", remedy))
 
     def uses(self) -> list[Use]:
         """Returns what the selected services mount of this computer, without what is listed as data."""
@@ -190,8 +238,7 @@ class Mounts:
     def _shown(self, mount: Mount) -> str:
         if not self._sources.is_local(mount):
             return str(mount.get("source", ""))
-        relative = self._relative(Path(mount["source"]))
-        return relative if relative.split("/")[0] in (".", "..", "~") else f"./{relative}"
+        return shown(self._relative(Path(mount["source"])))
 
     def _describe_data(self, path: Path) -> str:
         name = self._sources.volume_name(path)
@@ -201,8 +248,6 @@ class Mounts:
         if former in self._deployed.volumes and name not in self._deployed.volumes:
             state = f"new, with what tasks have written there in {former}"
         line = f"volume {name}, {state}"
-        if outer := next((each for each in path.parents if each in self._data), None):
-            line += f", apart from {self._sources.volume_name(outer)}"
         with suppress(OSError):
             if not path.exists() or folders.is_empty(path):
                 return line
@@ -227,24 +272,36 @@ class Mounts:
         if mount.get("read_only"):
             return ""
         line = ". What a task writes there is lost when it is replaced"
-        if source in self._sources.chosen:
-            return line
-        obstacle = self._deployed.obstacle if source.is_dir() else self._deployed.file_obstacle
-        return f"{line}: to keep it, {obstacle}"
+        if source not in self._sources.chosen:
+            obstacle = self._deployed.obstacle if source.is_dir() else self._deployed.file_obstacle
+            text = f"{self._shown(mount)}: what a task writes there is lost when it is replaced"
+            self.notices[service].append(Notice(text, obstacle and f"To keep it, {obstacle}"))
+        return line
 
-    def _describe_copies(self, source: Path) -> str:
-        """Names the mounted folders that have a single file too, if a task may write to either."""
+    def _note_copies(self, service: str, mount: Mount) -> None:
+        """Notes the mounted folders that have a single file too, if a task may write to either.
+
+        A file that is mounted read-only is seldom written, so that is said only while a mount is new.
+        """
+        source, layout = Path(mount["source"]), self._deployed.layout
         if not self._sources.is_single_file(source):
-            return ""
-        is_written = any(not mount.get("read_only") for _, mount in self._sources.uses(source))
-        places = [
-            f"{mount.get('target')} in {service}"
-            for folder in source.parents
-            for service, mount in self._sources.uses(folder)
-            if (is_written or not mount.get("read_only"))
-            and self._sources.covered(service, mount).isdisjoint({source, *source.parents})
-        ]
-        return f". Writes are not shared with its copy at {', '.join(places)}" if places else ""
+            return
+        is_written = any(not use.get("read_only") for _, use in self._sources.uses(source))
+        for other, outer in (use for folder in source.parents for use in self._sources.uses(folder)):
+            is_seen = self._sources.covered(other, outer).isdisjoint({source, *source.parents})
+            is_new = any(
+                each.get("target") not in layout.targets_of(service_name(self._stack, name))
+                for name, each in ((service, mount), (other, outer))
+            )
+            if is_seen and (is_written or (is_new and not outer.get("read_only"))):
+                inner = PurePosixPath(outer.get("target", ""), source.relative_to(outer["source"]))
+                text = (
+                    f"{self._shown(mount)} at {mount.get('target')} in {service}: Writes are not shared "
+                    f"with its copy at {outer.get('target')} in {other}"
+                )
+                mode = ":ro" if outer.get("read_only") or not is_written else ""
+                remedy = f'For one file, add "{self._shown(mount)}:{inner}{mode}" to the volumes of {other}'
+                self.notices[service].append(Notice(text, remedy))
 
     def _describe_unnamed(self, service: str, mount: Mount) -> str:
         """What a volume without a name starts with. It may lie in a mount of the project's files."""
@@ -264,7 +321,9 @@ class Mounts:
 
     def _data_labels(self, service: str, mount: Mount) -> dict[str, str]:
         """Only where the node has something to do: a new label replaces the service's tasks."""
-        user = "" if mount.get("read_only") else self._services[service].get("user", "")
+        user = (
+            "" if mount.get("read_only") or mount.get(SECONDARY) else self._services[service].get("user", "")
+        )
         owner = "" if user.partition(":")[0] in ("0", "root") else user
         is_inner = any(self._sources.kinds.get(each) is Kind.FOLDER for each in Path(mount["source"]).parents)
         return {DATA_LABEL: owner} if owner or is_inner else {}
@@ -274,10 +333,17 @@ class Mounts:
         name = self._sources.volume_name(path)
         self.sources[name] = Source(path, self._relative(path))
         self.volumes[f"/{name}"] = {"name": name}
-        # For data, copying the image's content gives the volume the owner that its program needs.
-        options = {"labels": labels, "nocopy": FOLDER_LABEL in labels}
-        kept = {key: value for key, value in mount.items() if key not in ("bind", LOCAL)}
-        return {**kept, "type": "volume", "source": f"/{name}", **({"volume": options} if labels else {})}
+        labels = {**labels, INNER_LABEL: ""} if mount.get(INNER) else labels
+        # An older node has only the engine's copy of the image's files to give a data folder its owner.
+        options = {"labels": labels, "nocopy": FOLDER_LABEL in labels or SECONDARY in mount}
+        kept = {key: value for key, value in mount.items() if key not in ("bind", LOCAL, INNER, SECONDARY)}
+        has_options = labels or options["nocopy"]
+        return {
+            **kept,
+            "type": "volume",
+            "source": f"/{name}",
+            **({"volume": options} if has_options else {}),
+        }
 
     def _unchanged(self, mount: Mount, pinned: str) -> str:
         source = mount.get("source", "")
@@ -401,6 +467,8 @@ class Mounts:
                 contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
             found = contents.list_entries() if contents else folders.list_entries(source, hidden)
             entries = self._without_secrets(found)
+            if link := stray_link(entries, self._sources.uses(source), self._sources.mounts):
+                raise CannotSend(f"has a link that leads outside of it ({link}), and into no other mount")
             entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
             if self._sources.kinds[source] is Kind.FOLDER:
                 entries = folders.without_scratch(entries)
@@ -451,11 +519,3 @@ class Mounts:
 
 def _part_names(name: str, count: int) -> list[str]:
     return [object_name(f"{name}.tgz.{number}of{count}") for number in range(1, count + 1)]
-
-
-def _is_pinned(service: Mapping[str, Any]) -> bool:
-    chosen, is_global = (
-        service.get(EXTENSION, {}),
-        service.get("deploy", {}).get("mode", "").startswith("global"),
-    )
-    return not is_global and bool(chosen.get("pin_volumes", "sticky_volumes" not in chosen))

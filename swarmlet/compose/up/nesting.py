@@ -1,13 +1,29 @@
-"""Makes a mounted subfolder the same folder for the services that mount a folder around it."""
+"""Makes a mounted subfolder the same folder for the services that mount a folder around it.
+
+The subfolder has a volume, and each of those services gets a mount of it. Where that would move a deployed
+service, or files that a program has in use, the two stay apart, and a notice says how to join them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Protocol
+from typing import Any, NamedTuple, Protocol
 
+from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
+from swarmlet.compose.up.names import service_name
+from swarmlet.compose.up.reader import Application
+from swarmlet.rules.notices import Notice
+from swarmlet.rules.project_files import INNER_LABEL
+
+INNER = "x-inner"
+"""Marks a mount that takes over what the data folder around it has at that place."""
+SECONDARY = "x-secondary"
+"""Marks an added mount of a data folder that another service mounts for writing, and so owns."""
 
 
 class Sources(Protocol):
@@ -16,6 +32,10 @@ class Sources(Protocol):
     mounts: dict[str, list[Mount]]
     kinds: dict[Path, Kind]
     chosen: dict[Path, Kind]
+
+    def is_local(self, mount: Mount) -> bool: ...
+
+    def relative(self, path: Path) -> str: ...
 
     def uses(self, path: Path) -> list[tuple[str, Mount]]: ...
 
@@ -26,37 +46,235 @@ class Sources(Protocol):
     def is_single_file(self, path: Path) -> bool: ...
 
 
-def has_outer_writer(sources: Sources, path: Path) -> bool:
-    """Whether a service may write to the path through a folder around it."""
-    outer = _through_outer_mounts(sources, path)
-    return any(kind is Kind.FOLDER and not mount.get("read_only") for _, mount, kind in outer)
+class _Place(NamedTuple):
+    """Where a service sees a path in a folder around it."""
+
+    service: str
+    mount: Mount
+    """Of the path, at that place."""
+    outer: Path
 
 
-def share(sources: Sources, deployed: Deployed, path: Path) -> None:
-    """Gives the path, whose kind is decided, its own mount in the outer folders that must share it."""
-    own = [mount for _, mount in sources.uses(path)]
-    is_written = any(not mount.get("read_only") for mount in own)
-    kind, name = sources.kinds[path], sources.volume_name(path)
-    for service, mount, outer_kind in list(_through_outer_mounts(sources, path)):
-        if kind is Kind.FILES:
-            is_needed = path in sources.chosen and outer_kind is not Kind.FILES
-        elif sources.is_single_file(path):
+class Nesting:
+    """Outer folders must be decided and shared before the paths in them."""
+
+    def __init__(self, sources: Sources, application: Application, deployed: Deployed) -> None:
+        self._sources = sources
+        self._deployed = deployed
+        self._layout = deployed.layout
+        self._services = {**application.inactive, **application.project.section("services")}
+        self._names = {key: service_name(application.origin.name, key) for key in self._services}
+        self.notices: dict[str, list[Notice]] = {}
+        """By service: the subfolders that it does not share."""
+
+    def earlier_paths(self) -> set[Path]:
+        """Returns the subfolders whose volumes a service has had inside one of its present mounts.
+
+        Their data is part of that folder, also once no other service mounts them.
+        """
+        found = set()
+        for service, mounts in self._sources.mounts.items():
+            earlier = self._layout.mounts_of(self._names[service])
+            for mount in filter(self._sources.is_local, mounts):
+                outer = PurePosixPath(mount.get("target", ""))
+                for target in (each for each in earlier if outer in PurePosixPath(each).parents):
+                    path = Path(mount["source"], PurePosixPath(target).relative_to(outer))
+                    folder = self._deployed.folders.get(earlier[target])
+                    has_data = (folder is None or folder.is_written) and not self._sources.is_single_file(
+                        path
+                    )
+                    is_seen = self._sources.covered(service, mount).isdisjoint({path, *path.parents})
+                    if earlier[target] == self._sources.volume_name(path) and has_data and is_seen:
+                        found.add(path)
+        return found
+
+    def has_outer_writer(self, path: Path) -> bool:
+        """Whether a service may write to the path through a folder around it, which then shares it."""
+        writers = (place for place in self._places(path) if not place.mount["read_only"])
+        return any(self._kind(place) is Kind.FOLDER for place in writers) or self.is_in_data(path)
+
+    def is_in_data(self, path: Path) -> bool:
+        """Whether the path is a subfolder of a data folder that a service writes to, and can be shared."""
+        places = self._places_in_data(path)
+        # `run --volume` sends what this computer has.
+        is_of_files = any(not mount.get(LOCAL) for _, mount in self._sources.uses(path))
+        is_written = any(not place.mount["read_only"] for place in places)
+        return is_of_files and is_written and not self._steps_to_join(path, places)
+
+    def share(self, path: Path) -> None:
+        """Gives the path, whose kind is decided, its own mount in the outer folders that must share it."""
+        kind, own = self._sources.kinds[path], self._sources.uses(path)
+        places = list(self._places(path))
+        if kind is Kind.FILES and path in self._sources.chosen:
+            for place in (place for place in places if self._kind(place) is not Kind.FILES):
+                self._sources.mounts[place.service].append(place.mount)
+            return
+        if self._sources.is_single_file(path):
             # A mount of its own would keep a program from replacing the file in its folder.
-            is_needed = False
-        elif outer_kind is Kind.DATA:
-            # A new volume would hide what the outer one has there.
-            is_needed = name in deployed.folders or (not own and name in deployed.volumes)
-        else:
-            is_needed = kind is Kind.FOLDER or not is_written
-        if is_needed:
-            sources.mounts[service].append(mount)
+            return
+        has_owner = kind is Kind.DATA and any(not mount.get("read_only") for _, mount in own)
+        marks = {SECONDARY: True} if has_owner else {}
+        self._share_in_data(path, marks)
+        # Nobody has asked for these mounts, whereas a folder that is listed as data is pinned on purpose.
+        is_optional = has_owner or not (own or path in self._sources.chosen)
+        for place in places if kind is not Kind.FILES else ():
+            between = (self._sources.kinds.get(each) for each in path.parents if place.outer in each.parents)
+            if self._kind(place) is Kind.DATA or (Kind.DATA in between and not self._has_had(path, place)):
+                continue
+            if is_optional and (remedy := self._how_to_add(path, place, [service for service, _ in own])):
+                self._note(path, place, remedy)
+            else:
+                self._sources.mounts[place.service].append({**place.mount, **marks})
 
+    def _share_in_data(self, path: Path, marks: Mapping[str, Any]) -> None:
+        """A new volume hides what the outer one has at that place, so the node must move that into it."""
+        sources = self._sources
+        places, own = self._places_in_data(path), sources.uses(path)
+        if sources.kinds[path] is Kind.FILES:
+            is_of_files = any(not mount.get(LOCAL) for _, mount in own)
+            steps = self._steps_to_join(path, places) if is_of_files else []
+            for place in (place for place in places if steps and not place.mount["read_only"]):
+                self._note(path, place, _in_turn(steps))
+            return
+        if not own and sources.volume_name(path) not in self._deployed.volumes:
+            return
+        written = list(self._written_places(path))
+        steps = self._steps_to_join(path, [*places, *written])
+        for place in places:
+            if steps and not self._has_had(path, place):
+                self._note(path, place, _in_turn(steps))
+            else:
+                sources.mounts[place.service].append(self._as_inner(path, place, marks))
+        for place in written:
+            mounts = sources.mounts[place.service]
+            if self._has_had(path, place) or not steps:
+                mounts[mounts.index(place.mount)] = self._as_inner(path, place, {})
+            elif self._writers(path, [place]):
+                mounts.remove(place.mount)
+                self._note(path, place, _in_turn(steps))
 
-def _through_outer_mounts(sources: Sources, path: Path) -> Iterator[tuple[str, Mount, Kind]]:
-    """Yields a mount for each place where a service sees the path in a folder, and that one's kind."""
-    for parent in path.parents:
-        for service, mount in sources.uses(parent):
-            if sources.covered(service, mount).isdisjoint({path, *path.parents}):
-                target = str(PurePosixPath(mount.get("target", ""), path.relative_to(parent)))
+    def _as_inner(self, path: Path, place: _Place, marks: Mapping[str, Any]) -> Mount:
+        """A deployed mount stays as it is: a new label would replace the service's tasks."""
+        name = self._names[place.service]
+        is_deployed = name in self._layout.specs and self._has_had(path, place)
+        is_inner = not is_deployed or self._layout.has_label(name, place.mount["target"], INNER_LABEL)
+        return {**place.mount, **marks, INNER: True} if is_inner else place.mount
+
+    def _steps_to_join(self, path: Path, places: Sequence[_Place]) -> list[str]:
+        """Returns what the user must do before the data folders of these places can share the path."""
+        lacking = [place for place in places if not self._has_had(path, place)]
+        if not lacking:
+            return []
+        outer = {self._sources.volume_name(place.outer) for place in lacking}
+        older = sorted({*map(self._layout.older_node, outer)} - {""})
+        steps = [f"run this version of Swarmlet as root on {node}" for node in older]
+        services = [*(place.service for place in places), *(name for name, _ in self._sources.uses(path))]
+        steps += self._moves(path, services, first=min(outer))
+        if writers := self._writers(path, lacking):
+            keys = sorted(key for key, name in self._names.items() if name in writers)
+            can_stop = all(self._layout.specs[name].mode.HasField("replicated") for name in writers)
+            words = f"stop {' '.join(keys)}" if can_stop and len(keys) == len(writers) else "down"
+            steps.append(f'run "swarmlet compose {words}"')
+        return steps
+
+    def _writers(self, path: Path, places: Sequence[_Place]) -> set[str]:
+        """The running services that may write to the path in the volumes of these outer folders."""
+        volumes = {
+            self._sources.volume_name(p.outer): PurePosixPath(path.relative_to(p.outer)) for p in places
+        }
+        return {name for each in volumes.items() for name in self._layout.writers_at(*each)}
+
+    def _moves(self, path: Path, services: Sequence[str], first: str) -> list[str]:
+        """Returns the steps that bring the volumes of these services to one node, if possible to `first`."""
+        names = {name for key in services for name in self._layout.mounts_of(self._names[key]).values()}
+        homes = self._layout.homes({*names, first, self._sources.volume_name(path)})
+        node = homes.get(first) or next(iter(Counter(sorted(homes.values())).most_common(1)), ("",))[0]
+        return [f'run "swarmlet volume move {name} {node}"' for name in sorted(homes) if homes[name] != node]
+
+    def _how_to_add(self, path: Path, place: _Place, owners: Sequence[str]) -> str:
+        """Returns the remedy if a volume would change where the service runs; else it gets one unasked."""
+        if self._has_had(path, place):
+            return ""
+        service, volume = self._services[place.service], self._sources.volume_name(path)
+        target = place.mount["target"]
+        cover = f'"tmpfs: [{target}]"'
+        if not is_pinned(service):
+            return (
+                f"The folder is on one node, and {place.service} may run on any. If it needs the folder, it "
+                f"must be neither global nor have pin_volumes: false. If not, give it {cover}"
+            )
+        moves = self._moves(path, [place.service, *owners], first=volume)
+        is_late = self._names[place.service] in self._layout.specs and volume in self._deployed.volumes
+        constraints = {each for key in owners for each in _constraints(self._services[key])}
+        if not (moves or is_late or _constraints(service) - constraints):
+            return ""
+        text = f"{shown(self._sources.relative(path))}:{target}{':ro' if place.mount['read_only'] else ''}"
+        steps = [*moves, f"add {json.dumps(text, ensure_ascii=False)} to the volumes of {place.service}"]
+        return (
+            f"To share it, {', then '.join(steps)}. That service then runs on the folder's node. If it does "
+            f"not need the folder, give it {cover}"
+        )
+
+    def _note(self, path: Path, place: _Place, remedy: str) -> None:
+        text = (
+            f"{shown(self._sources.relative(path))} is NOT shared with {place.service}, which has another "
+            f"folder at {place.mount['target']}"
+        )
+        for service in (place.service, *(name for name, _ in self._sources.uses(path))):
+            self.notices.setdefault(service, []).append(Notice(text, remedy))
+
+    def _has_had(self, path: Path, place: _Place) -> bool:
+        mounts = self._layout.mounts_of(self._names[place.service])
+        return mounts.get(place.mount["target"]) == self._sources.volume_name(path)
+
+    def _kind(self, place: _Place) -> Kind:
+        return self._sources.kinds[place.outer]
+
+    def _places_in_data(self, path: Path) -> list[_Place]:
+        places = () if self._sources.is_single_file(path) else self._places(path)
+        return [place for place in places if self._kind(place) is Kind.DATA]
+
+    def _places(self, path: Path) -> Iterator[_Place]:
+        """Yields the places that no other mount covers, each with a mount that the service could get."""
+        for place, covered in self._all_places(path):
+            if covered.isdisjoint({path, *path.parents}):
+                yield place
+
+    def _written_places(self, path: Path) -> Iterator[_Place]:
+        """Yields the places in data folders where the file itself mounts the path."""
+        for place, covered in self._all_places(path):
+            for service, mount in self._sources.uses(path):
+                is_there = (service, mount.get("target")) == (place.service, place.mount["target"])
+                if is_there and self._kind(place) is Kind.DATA and covered.isdisjoint(path.parents):
+                    yield place._replace(mount=mount)
+
+    def _all_places(self, path: Path) -> Iterator[tuple[_Place, set[Path]]]:
+        for outer in path.parents:
+            for service, mount in self._sources.uses(outer):
+                target = str(PurePosixPath(mount.get("target", ""), path.relative_to(outer)))
                 inner = {"type": "bind", "source": str(path), "target": target, LOCAL: True}
-                yield service, {**inner, "read_only": bool(mount.get("read_only"))}, sources.kinds[parent]
+                inner["read_only"] = bool(mount.get("read_only"))
+                yield _Place(service, inner, outer), self._sources.covered(service, mount)
+
+
+def shown(relative: str) -> str:
+    """Returns a path of the project as the Compose file has it."""
+    return relative if relative.split("/")[0] in (".", "..", "~") else f"./{relative}"
+
+
+def is_pinned(service: Mapping[str, Any]) -> bool:
+    """Whether the service's tasks follow their volumes."""
+    chosen = service.get(EXTENSION, {})
+    is_global = service.get("deploy", {}).get("mode", "").startswith("global")
+    return not is_global and bool(chosen.get("pin_volumes", "sticky_volumes" not in chosen))
+
+
+def _constraints(service: Mapping[str, Any]) -> set[str]:
+    return set(service.get("deploy", {}).get("placement", {}).get("constraints", ()))
+
+
+def _in_turn(steps: Sequence[str]) -> str:
+    return (
+        f'To share it, {", then ".join(steps)}, and "swarmlet compose up". The files of both are then in one '
+        "folder; of two with the same name, one ends in .conflict-ID"
+    )

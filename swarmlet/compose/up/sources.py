@@ -14,11 +14,12 @@ from typing import Any
 
 from swarmlet.compose.project import absolute
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up import folders, nesting
+from swarmlet.compose.up import folders
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.git import Checkout, GitFailed, find_checkout
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.names import object_name
+from swarmlet.compose.up.nesting import Nesting
 from swarmlet.compose.up.reader import Application
 from swarmlet.rules.project_files import PLACEHOLDERS
 
@@ -44,8 +45,9 @@ class Sources:
         """Why git cannot say what it tracks in a folder of a checkout."""
         self._checkouts: dict[Path, Checkout | None] = {}
         self.kinds: dict[Path, Kind] = {}
+        self.nesting = Nesting(self, application, deployed)
         # Outer folders come first.
-        for path in sorted(paths | self.chosen.keys()):
+        for path in sorted(paths | self.chosen.keys() | self.nesting.earlier_paths()):
             self._decide(path)
 
     def is_local(self, mount: Mount) -> bool:
@@ -141,9 +143,9 @@ class Sources:
     def _decide(self, path: Path) -> None:
         """Sets the path's kind, and gives it its own mount in the outer folders that must share it."""
         own = [mount for _, mount in self.uses(path)]
-        has_writer = nesting.has_outer_writer(self, path)
+        has_writer = self.nesting.has_outer_writer(path)
         self.kinds[path] = self.chosen.get(path) or self._kind(path, own, has_writer=has_writer)
-        nesting.share(self, self._deployed, path)
+        self.nesting.share(path)
 
     def _kind(self, path: Path, uses: Sequence[Mount], *, has_writer: bool) -> Kind:
         """`has_writer` says that a service may write there through an outer folder."""
@@ -158,6 +160,8 @@ class Sources:
             if folder is not None:
                 return Kind.FOLDER if targets or has_writer or folder.is_written else Kind.FILES
             if name in deployed.volumes and not is_sent:
+                return Kind.DATA
+            if self.nesting.is_in_data(path) and not (self.tracked_files(path) or self.was_sent(path)):
                 return Kind.DATA
             if not targets:
                 return writable if has_writer else Kind.FILES

@@ -96,12 +96,10 @@ class DockerController(Controller):
         with _engine_errors(TaskRejected):
             endpoints = await self._runtime.networks.endpoints(self._task)
             if container is None:
-                unowned = await self._runtime.folders.without_owner(self._task)
                 with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
                 container.update_from(await self._runtime.engine.inspect(container.id))
                 self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
-                await self._runtime.folders.give(unowned, container.inspected)
             if len(endpoints) > 1:
                 await self._act(self._runtime.networks.connect(container.id, endpoints))
 
@@ -354,6 +352,7 @@ class DockerController(Controller):
         config = on_networks(config, endpoints)
         await reconcile_volumes(self._runtime.engine, config["HostConfig"]["Mounts"])
         mounts = with_inherited(config["HostConfig"]["Mounts"], self._task)
+        mounts = await self._runtime.folders.data.without_image_files(self._task, mounts)
         config["HostConfig"]["Mounts"] = await self._runtime.folders.with_saved_files(self._task, mounts)
         if self._runtime.api_sockets is not None and self._task.spec.container_spec.mounts:
             config = await asyncio.to_thread(self._runtime.api_sockets.redirected, config)

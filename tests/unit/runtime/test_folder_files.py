@@ -58,6 +58,31 @@ def test_a_subfolder_that_becomes_a_volume_keeps_its_owner_and_mode(volume, tmp_
     assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (33, 34, 0o770)
 
 
+def test_a_subfolder_s_volume_takes_over_all_that_the_outer_one_has_there(volume, tmp_path):
+    write(volume.data, {"a/b/only": "1", "a/b/deep/same": "s", "a/b/deep/both": "outer", "a/other": "2"})
+    inner = Volume(tmp_path / "inner")
+    write(inner.data, {"deep/same": "s", "deep/both": "inner"})
+
+    for _ in range(2):
+        inner.folder.take_over(volume.data, PurePosixPath("a/b"))
+
+    files = {name.partition("-")[0]: text for name, text in inner.files().items()}
+    assert files == {"only": "1", "deep/same": "s", "deep/both": "inner", "deep/both.conflict": "outer"}
+    assert volume.files() == {"a/other": "2"}
+    assert list((volume.data / "a/b").iterdir()) == []
+
+
+def test_a_task_s_link_leads_neither_a_mount_point_nor_a_take_over_out_of_the_volume(volume, tmp_path):
+    write(tmp_path, {"host/b/file": ""})
+    (volume.data / "a").symlink_to(tmp_path / "host")
+    inner = Volume(tmp_path / "inner")
+
+    volume.folder.make_mount_point(PurePosixPath("a/new/deep"))
+    inner.folder.take_over(volume.data, PurePosixPath("a/b"))
+
+    assert sorted(path.name for path in (tmp_path / "host").rglob("*")) == ["b", "file"]
+
+
 def test_an_update_and_its_rollback_change_only_the_project_s_files(volume):
     volume.lay(FIRST)
     assert not volume.report().is_written

@@ -34,9 +34,8 @@ from swarmlet.rules.volumes import local_mounts
 from swarmlet.runtime import folder_copies
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.info import Confinement
-from swarmlet.runtime.docker.users import user_ids
+from swarmlet.runtime.docker.volumes.data_folders import DataFolders, inner_mounts
 from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
-from swarmlet.runtime.docker.volumes.volume_files import has_entries
 from swarmlet.runtime.task_files import TaskFiles, origin_of
 from swarmlet.util.task_set import run_to_completion
 
@@ -77,7 +76,7 @@ class ProjectFolders:
         self._engine = engine
         self._inventory = inventory
         self._files = files
-        self._confinement = confinement
+        self.data = DataFolders(engine, inventory, confinement)
         self._lock = asyncio.Lock()
         self._users: dict[str, dict[str, _User]] = {}
         """By volume and task id."""
@@ -86,26 +85,10 @@ class ProjectFolders:
         self._deployed: dict[tuple[str, str], tuple[tuple[str, ...], int]] = {}
         """By volume and service: its latest configs, and when the first task with them was created."""
 
-    async def without_owner(self, task: pb.Task) -> list[pb.Mount]:
-        """The data folders for `give` that are new or empty: the engine is about to fill them."""
-        found = []
-        for mount in local_mounts(task.spec):
-            if mount.volume_options.labels.get(DATA_LABEL):
-                volume = await self._engine.find(APIClient.inspect_volume, mount.source)
-                with suppress(PermissionError):
-                    if not volume or not await asyncio.to_thread(has_entries, Path(volume["Mountpoint"])):
-                        found.append(mount)
-        return found
-
-    async def give(self, mounts: list[pb.Mount], container: Mapping[str, Any]) -> None:
-        """Gives the data folders to the container's user. Raises SwarmletError and OSError."""
-        if mounts and container and (owner := await self._owner(container)):
-            for directory in filter(None, (_directories(container).get(mount.source) for mount in mounts)):
-                await asyncio.to_thread(self._inventory.folder(directory).give_to, *owner)
-
     async def with_saved_files(self, task: pb.Task, mounts: list[Json]) -> list[Json]:
-        """A new container's mounts, with a bind mount for each single file of a volume. Raises like `give`.
+        """A new container's mounts, with a bind mount for each single file of a volume.
 
+        Raises SwarmletError and OSError.
         Engines before 26 cannot mount a part of a volume. The volume is mounted too, so that the engine
         knows it to be in use. That is read-only: a link in place of the file would lead to the host's files.
         """
@@ -125,16 +108,23 @@ class ProjectFolders:
         return [*result, *holders.values()]
 
     async def start(self, task: pb.Task, container: Mapping[str, Any]) -> None:
-        """Prepares the folders of a task that starts, or has run before the daemon. Raises like `give`."""
+        """Prepares the folders of a task that starts, or has run before the daemon.
+
+        Raises SwarmletError and OSError.
+        """
         directories = _directories(container) if task.spec.container_spec.mounts else {}
         mounts = [mount for mount in local_mounts(task.spec) if mount.source in directories]
         folders = list(filter(is_folder, mounts))
         kept = self._kept(task)
         if mounts:
             self._mounted[task.id] = directories
-        if not (folders or (mounts and kept is not None and kept.exists())):
+        inner = inner_mounts(mounts, directories)
+        if not container["State"]["Running"]:
+            await self.data.prepare(task, container, directories, inner)
+        if not (folders or inner or (mounts and kept is not None and kept.exists())):
             return
-        owner = await self._owner(container) if any(not mount.read_only for mount in folders) else None
+        is_written = any(not mount.read_only for mount in folders)
+        owner = await self.data.owner_of(container) if is_written else None
         async with self._lock:
             if len(self._deployed) > _DEPLOYED_MAX:
                 self._deployed = {key: at for key, at in self._deployed.items() if key[0] in self._users}
@@ -188,11 +178,6 @@ class ProjectFolders:
                     await self._report()
             took = clock() - began
 
-    async def _owner(self, container: Mapping[str, Any]) -> tuple[int, int] | None:
-        ids = await user_ids(self._engine, container)
-        root = (await self._confinement()).root_ids
-        return ids and (root[0] + ids[0], root[1] + ids[1])
-
     async def _report(self) -> None:
         # A volume plugin that hangs holds up the engine's list.
         with suppress(SwarmletError, TimeoutError):
@@ -228,6 +213,8 @@ class ProjectFolders:
         """
         for mount in filter(is_folder, mounts):
             self._lay(mount.source)
+        for each in inner_mounts(mounts, directories):
+            self._inventory.folder(each.directory).take_over(each.outer, each.below)
         # Inner mounts first: they take their part of what outer ones have, and of what was kept.
         for mount in sorted(mounts, key=lambda mount: mount.target, reverse=True):
             folder = self._inventory.folder(directories[mount.source])

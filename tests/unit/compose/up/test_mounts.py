@@ -113,7 +113,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
     translation = translated(tmp_path / "shop", text, files)
 
     assert received(translation, tmp_path / "node") == ["compose.yaml", "new", "node_modules", "pg"]
-    assert "without the data in pg" in translation.mounts[0]
+    assert volumes_of(translation)["/app/pg"] == "shop_dir-pg"
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
             "./d:/d",
             {"d/a": ""},
             {"deployed": OLD},
-            "1 file, sent with the service. What a task writes there is lost when it is replaced: to keep",
+            "1 file, sent with the service. What a task writes there is lost when it is replaced",
         ),
         (
             "./d:/d:ro",
@@ -163,7 +163,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
             "./d:/d",
             {"d": "a"},
             {"deployed": Deployed(file_obstacle="upgrade all managers")},
-            "1 file, sent with the service. What a task writes there is lost when it is replaced: to keep",
+            "1 file, sent with the service. What a task writes there is lost when it is replaced",
         ),
         (
             "./d:/d",
@@ -353,9 +353,35 @@ def test_what_cannot_be_sent_is_refused(tmp_path, mount, make, reason):
 def test_a_file_that_is_also_in_a_mounted_folder_is_said_to_be_two_copies(tmp_path, folder, file, is_said):
     mounts = f"./conf/a.ini:/a.ini{file}", f"./conf:/conf{folder}"
 
-    line = mounting(tmp_path, *mounts, files={"conf/a.ini": "1"}).mounts[0]
+    first = mounting(tmp_path, *mounts, files={"conf/a.ini": "1"})
+    second = mounting(tmp_path, *mounts, deployed=deployed_by(first))
 
-    assert line.endswith("Writes are not shared with its copy at /conf in web") == is_said
+    notices = [each for each in first.notices_of(["web"]) if "Writes are not shared" in each.text]
+    assert [each.text.endswith("with its copy at /conf in web") for each in notices] == [True] * is_said
+    assert ("Writes are not shared" in str(second.notices_of(["web"]))) == (not file)
+    for notice in notices:
+        mended = mounting(tmp_path, *mounts, notice.remedy.split('"')[1])
+        assert "Writes are not shared" not in str(mended.notices_of(["web"]))
+
+
+@pytest.mark.parametrize("target", ["../available/a.conf", "/etc/nginx/available/a.conf"])
+def test_a_link_may_lead_into_another_mount_of_the_container(tmp_path, target):
+    write(tmp_path, {"available/a.conf": "", "enabled/": ""})
+    (tmp_path / "enabled/a.conf").symlink_to(target)
+    enabled = "./enabled:/etc/nginx/enabled:ro"
+
+    configs = mounting(tmp_path, enabled, "./available:/etc/nginx/available:ro").stack.configs
+
+    unpack(next(each.data for each in configs if "enabled" in each.name), tmp_path / "node", None)
+    assert str((tmp_path / "node/a.conf").readlink()) == target
+    with pytest.raises(ComposeError, match="and into no other mount"):
+        mounting(tmp_path, enabled, "./available:/elsewhere:ro")
+
+
+def test_a_folder_that_loses_what_tasks_write_is_named_every_time(tmp_path):
+    (notice,) = mounting(tmp_path, "./d:/d", files={"d/a": ""}, deployed=OLD).notices["web"][-1:]
+
+    assert str(notice).endswith("is lost when it is replaced. To keep it, upgrade all managers")
 
 
 def test_a_volume_without_a_name_is_said_to_have_its_earlier_data(tmp_path):

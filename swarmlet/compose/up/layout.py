@@ -1,0 +1,75 @@
+"""Which services of the swarm have which volumes, and on which nodes these are. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+
+from swarmlet.api import pb
+from swarmlet.api.features import DATA_FOLDERS_LEVEL
+from swarmlet.rules.volumes import SHARED, is_path
+
+
+@dataclass(frozen=True)
+class Layout:
+    """Services have their names in the swarm."""
+
+    specs: Mapping[str, pb.ServiceSpec] = field(default_factory=dict)
+    """Of the project's deployed services."""
+    volumes: Sequence[pb.Volume] = ()
+    nodes: Sequence[pb.Node] = ()
+
+    def mounts_of(self, service: str) -> dict[str, str]:
+        """Returns the service's volumes by target. After `down`, their claims tell which it had."""
+        if service in self.specs:
+            return {mount.target: mount.source for mount in self._container(service).mounts}
+        uses = ((use, volume) for volume in self.volumes for use in volume.claim.uses)
+        return {use.target: volume.name for use, volume in uses if use.service == service}
+
+    def targets_of(self, service: str) -> set[str]:
+        """Returns where the deployed service has mounts or files."""
+        container = self._container(service)
+        return {*(each.target for each in container.mounts), *(each.file.name for each in container.configs)}
+
+    def has_label(self, service: str, target: str, label: str) -> bool:
+        """Whether the deployed service's mount at that target has the label."""
+        mounts = self._container(service).mounts
+        return any(each.target == target and label in each.volume_options.labels for each in mounts)
+
+    def writers_at(self, volume: str, relative: PurePosixPath) -> list[str]:
+        """Returns the services that are not stopped, and may write to that subfolder of the volume."""
+        found = []
+        for name, spec in self.specs.items():
+            if spec.mode.HasField("replicated") and not spec.mode.replicated.replicas:
+                continue
+            targets = set(map(PurePosixPath, self.targets_of(name)))
+            mounts = (m for m in self._container(name).mounts if m.source == volume and not m.read_only)
+            steps = (relative, *relative.parents[:-1])
+            if any(targets.isdisjoint(mount.target / step for step in steps) for mount in mounts):
+                found.append(name)
+        return found
+
+    def homes(self, names: Iterable[str]) -> dict[str, str]:
+        """Returns the node of each of these named volumes that is pinned as a whole."""
+        wanted = {name for name in names if not is_path(name)}
+        claimed = (each for each in self.volumes if each.HasField("claim") and not each.HasField("unnamed"))
+        return {v.name: v.hostname for v in claimed if v.name in wanted and v.claim.spec.replica == SHARED}
+
+    def older_node(self, volume: str) -> str:
+        """Returns a node that has or may get the volume, and leaves data folders to its engine; else ""."""
+        home = self.homes([volume]).get(volume)
+        engines = (each.description for each in self.nodes if each.description.engine.runtime == "docker")
+        older = (e for e in engines if e.feature_level < DATA_FOLDERS_LEVEL or not e.volumes.keeps_folders)
+        return min((each.hostname for each in older if home in (None, each.hostname)), default="")
+
+    def is_filled_by_engine(self, volume: str) -> bool:
+        """Whether a node has files in the volume, and no user has imported them."""
+        inventories = (node.description.volumes for node in self.nodes)
+        return any(
+            volume in each.names and volume not in (*each.empty, *(one.name for one in each.imported))
+            for each in inventories
+        )
+
+    def _container(self, service: str) -> pb.ContainerSpec:
+        return self.specs.get(service, pb.ServiceSpec()).task_template.container_spec
