@@ -27,7 +27,7 @@ from swarmlet.util.backoff import Backoff
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from swarmlet.api.pb import Filter
+    from swarmlet.api.pb import Filter, Node
     from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
     from swarmlet.cli.remote.managers import Managers
     from swarmlet.cli.remote.ssh import Destination
@@ -171,9 +171,15 @@ class Client:
     def get(self, kind: type[Object], reference: str | None = None) -> Object:
         """The object with that name or id, or the only one: `get(pb.Cluster)`. Raises DaemonError."""
         name = kind.DESCRIPTOR.name
-        fields = {} if reference is None else {"reference": reference}
+        fields: dict[str, Any] = {} if reference is None else {"reference": reference}
+        if name == "Node":
+            fields["skips_former"] = True
         found: Object = getattr(self._send_request(self.read, f"Get{name}", **fields), name.lower())
         return found
+
+    def only_node(self, reference: str) -> Node:
+        """Like `get`, but the name of a host that has joined again is ambiguous: for removals."""
+        return self.read(self.control.GetNode, control_pb2.GetNodeRequest(reference=reference)).node
 
     def find(self, kind: type[Object], *filters: Filter, **fields: bool) -> Sequence[Object]:
         """The objects of a kind that pass all filters. Raises DaemonError."""

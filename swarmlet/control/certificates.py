@@ -18,6 +18,7 @@ from swarmlet.api.ids import id_from
 from swarmlet.ca import rotation, tokens
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
 from swarmlet.control.bootstrap import inherit_labels, new_node
+from swarmlet.control.former_nodes import former_note
 from swarmlet.control.leader_only import not_leader
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.raft.consensus import Consensus
@@ -81,6 +82,7 @@ class CertificateAuthority:
             cluster_id=cluster.id,
             observed_address=address,
             feature_level=cluster.feature_level,
+            former_note=former_note(self.store.view, node_id),
             trusted_roots_pem=rotation.trusted_roots_pem(cluster.root_ca),
             manager_lock=_manager_lock(cluster, role),
         )

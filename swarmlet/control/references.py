@@ -6,11 +6,14 @@ words.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.taskstate import place_of
 from swarmlet.api.tasktemplates import container_name
+from swarmlet.control.former_nodes import present_node, removal_commands
 from swarmlet.store.tables import StoredObject, T, Table, Tables
 
 SELF = "self"
@@ -27,11 +30,17 @@ def find_named(table: Table[T], reference: str) -> T:
     return _find(table, reference, [by_name] if by_name is not None else [])
 
 
-def find_node(view: Tables, reference: str, *, own_id: str) -> pb.Node:
-    """Finds a node as `find_named` does; also by hostname, which several nodes may share, and by "self"."""
+def find_node(view: Tables, reference: str, *, own_id: str, skips_former: bool = True) -> pb.Node:
+    """Finds a node as `find_named` does; also by hostname, which several nodes may share, and by "self".
+
+    The name of a host that has joined again means its present node. Whoever removes or demotes a node more
+    likely means the old entry, and turns `skips_former` off: the name is then ambiguous.
+    """
     if reference == SELF:
         reference = own_id
-    return _find(view.nodes, reference, view.nodes.find("hostname", reference))
+    namesakes = view.nodes.find("hostname", reference)
+    present = present_node(namesakes) if skips_former else None
+    return _find(view.nodes, reference, namesakes if present is None else [present])
 
 
 def find_task(view: Tables, reference: str) -> pb.Task:
@@ -90,6 +99,13 @@ def _described(value: StoredObject) -> str:
     return f"{value.id} ({word_of(pb.NodeState, value.status.state).capitalize()})"
 
 
+def _removal_advice(named: Sequence[StoredObject]) -> str:
+    """Says how to remove the nodes among them that are Down; empty if there are none."""
+    down = [each for each in named if isinstance(each, pb.Node) and each.status.state == pb.NODE_STATE_DOWN]
+    commands = [f'"{command}"' for node in down for command in removal_commands(node)]
+    return f". To remove what is Down for good: {', '.join(commands)}" if commands else ""
+
+
 def _find(table: Table[T], reference: str, named: list[T]) -> T:
     if not reference:
         raise InvalidArgument(f"the reference to a {table.kind} is empty: give a name or an id")
@@ -103,5 +119,6 @@ def _find(table: Table[T], reference: str, named: list[T]) -> T:
         text = f"{table.kind} {reference} is ambiguous ({len(found)} matches found)"
         # A longer prefix helps with ids; with a name only the ids do.
         listed = ", ".join(sorted(map(_described, named[:LISTED_MAX])))
-        raise InvalidArgument(f"{text}: use an id: {listed}" if listed else text)
+        advice = _removal_advice(named[:LISTED_MAX])
+        raise InvalidArgument(f"{text}: use an id: {listed}{advice}" if listed else text)
     return found[0]

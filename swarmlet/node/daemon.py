@@ -310,6 +310,7 @@ class Daemon:
                 node_id=identity.node_id,
                 role=identity.role,
                 runtime_note=describe_choice(choice),
+                former_note=response.former_note,
                 warnings=warnings,
             )
 

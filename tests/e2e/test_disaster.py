@@ -237,10 +237,12 @@ def test_hosts_of_a_restored_swarm_get_their_labels_back_once(daemons: Daemons, 
     assert id_and_labels(manager)[1] == {"db": "manager1"}
     node_id, labels = id_and_labels(worker)
     assert labels == {"db": "manager2"}
-    assert node_id in manager.swarmlet("node", "update", "--label-add", "a=b", "manager2", fails=True)
+    assert node_id in manager.swarmlet("node", "rm", "--force", "manager2", fails=True)
     worker.swarmlet("swarm", "leave")
-    worker.swarmlet(*join)
-    assert id_and_labels(worker)[1] == {}
+    advice = worker.swarmlet(*join, errors=True)
+    new_id, labels = id_and_labels(worker)
+    assert labels == {}
+    assert f"node update --label-add db=manager2 {new_id}" in advice and f"node rm {node_id}" in advice
 
 
 def test_check_finds_a_flipped_bit_and_repairs_nothing(daemons: Daemons, tmp_path: Path) -> None:

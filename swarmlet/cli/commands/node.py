@@ -191,7 +191,10 @@ def update(
                 raise CliError(f"key {key} doesn't exist in node's labels")
             del spec.labels[key]
 
-    _change(options.connect(), args[0], edit)
+    client = options.connect()
+    if role is not None:
+        _node_for_role(client, args[0], roles[role.lower()])
+    _change(client, args[0], edit)
     click.echo(args[0])
 
 
@@ -227,7 +230,7 @@ def _set_role(
         found.spec.role = role
 
     def set_role(reference: str) -> None:
-        found = client.get(pb.Node, reference)
+        found = _node_for_role(client, reference, role)
         if found.spec.role == role:
             click.echo(f"Node {found.id} is already a {word_of(pb.NodeRole, role)}.")
         else:
@@ -235,6 +238,11 @@ def _set_role(
             click.echo(done.format(reference))
 
     for_each(references, set_role)
+
+
+def _node_for_role(client: Client, reference: str, role: pb.NodeRole.ValueType) -> pb.Node:
+    """Finds the node that is to get the role. Raises CliError if a demotion may mean its host's old entry."""
+    return client.only_node(reference) if role == pb.NODE_ROLE_WORKER else client.get(pb.Node, reference)
 
 
 def _change(client: Client, reference: str, edit: Callable[[pb.Node], None], *, force: bool = False) -> None:
@@ -278,7 +286,7 @@ def rm(
     client = options.connect()
 
     def remove(reference: str) -> None:
-        found = client.get(pb.Node, reference)
+        found = client.only_node(reference)
         if force or found.status.state != pb.NODE_STATE_READY:
             Warnings().announce(losses_of(client, removed_node_ids=[found.id]))
         try:

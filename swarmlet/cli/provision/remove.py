@@ -88,7 +88,7 @@ def _find_targets(client: Client, finder: HostFinder, references: Sequence[str])
             (host,) = hosts_from([reference])
             target = _Target(_node_of(client, host), host)
         else:
-            node = client.get(pb.Node, reference)
+            node = client.only_node(reference)
             target = _Target(node, _host_of(finder, node))
         targets[target.node.id if target.node else str(target.host)] = target
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
+from swarmlet.api.labels import user_labels
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.provision.host import Host, Refused
@@ -23,7 +24,6 @@ from swarmlet.rules.volumes import describe_volumes, is_path, volume_argument
 
 _REPLACED_LABEL = "swarmlet.replaced"
 """On a node whose replacement has begun: the role that it had."""
-_OWN_LABELS = "swarmlet."
 _DOWN_TIMEOUT_SECONDS = 60.0
 _DEMOTION_TIMEOUT_SECONDS = 60.0
 
@@ -71,8 +71,7 @@ def role_of(former: Sequence[pb.Node]) -> str:
 
 def labels_of(former: Sequence[pb.Node]) -> dict[str, str]:
     """Returns the user's labels of the newest former node."""
-    labels = former[-1].spec.labels if former else {}
-    return {key: value for key, value in labels.items() if not key.startswith(_OWN_LABELS)}
+    return user_labels(former[-1].spec.labels) if former else {}
 
 
 def demote(client: Client, host: Host, node: pb.Node) -> None:

@@ -16,9 +16,9 @@ _FILTERS = frozenset({"id", "name", "label", "node.label", "role", "membership"}
 
 
 class Nodes(ControlBase):
-    def _find_node(self, view: Tables, reference: str) -> pb.Node:
+    def _find_node(self, view: Tables, reference: str, *, skips_former: bool = False) -> pb.Node:
         """Finds a node, where "self" is this one. Raises NotFound or InvalidArgument."""
-        return find_node(view, reference, own_id=self.consensus.node_id)
+        return find_node(view, reference, own_id=self.consensus.node_id, skips_former=skips_former)
 
     async def list_nodes(self, request: pb.ListNodesRequest) -> pb.ListNodesResponse:
         desired = filters.read_filters(request.filters, _FILTERS)
@@ -39,7 +39,7 @@ class Nodes(ControlBase):
         return response
 
     async def get_node(self, request: pb.GetNodeRequest) -> pb.GetNodeResponse:
-        found = self._find_node(self.store.view, request.reference)
+        found = self._find_node(self.store.view, request.reference, skips_former=request.skips_former)
         return pb.GetNodeResponse(node=self._shown(found))
 
     async def update_node(self, request: pb.UpdateNodeRequest) -> pb.UpdateNodeResponse:

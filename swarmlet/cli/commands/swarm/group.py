@@ -260,6 +260,8 @@ def join(
         click.echo(response.runtime_note, err=True)
     role = word_of(pb.NodeRole, response.role)
     click.echo(f"This node joined a swarm as a {role}.")
+    if response.former_note:
+        click.echo(f"\n{response.former_note}", err=True)
 
 
 def _token(token: str | None, token_file: str | None) -> str:

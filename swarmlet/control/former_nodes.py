@@ -1,0 +1,62 @@
+"""The entries that a host leaves behind when it joins again under a new id, and advice about them.
+
+A name alone does not identify a host: many are called "debian". So an entry counts as a former one of a node
+only if it is Down, and has both its name and its address.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.labels import user_labels
+from swarmlet.store.tables import Tables
+
+
+def present_node(namesakes: Sequence[pb.Node]) -> pb.Node | None:
+    """Returns the one of these nodes of which all others are former entries; None if there is none."""
+    up = [node for node in namesakes if node.status.state != pb.NODE_STATE_DOWN]
+    is_one_host = len({node.status.addr for node in namesakes}) == 1
+    return up[0] if is_one_host and len(up) == 1 else None
+
+
+def removal_commands(node: pb.Node) -> list[str]:
+    """Returns the commands that remove a node which is Down."""
+    demotion = [f"swarmlet node demote {node.id}"] if node.HasField("manager_status") else []
+    return [*demotion, f"swarmlet node rm {node.id}"]
+
+
+def former_note(view: Tables, node_id: str) -> str:
+    """Tells a node that has just joined how to remove its host's old entries, and get their labels back.
+
+    The labels are not simply passed on: they decide where secrets go, and a node chooses its own hostname.
+    """
+    node = view.nodes.get(node_id)
+    if node is None or not node.description.hostname:
+        return ""
+    others = [each for each in view.nodes.find("hostname", node.description.hostname) if each.id != node.id]
+    others.sort(key=lambda other: other.created_at.ToNanoseconds())
+    # An entry is still Ready for some seconds after its host has left. And a host may have a new address.
+    at_address = [other for other in others if other.status.addr == node.status.addr]
+    former = at_address or [other for other in others if other.status.state == pb.NODE_STATE_DOWN]
+    if not former:
+        return ""
+    # A join that has failed half-way leaves an entry without labels.
+    labelled = [user_labels(other.spec.labels) for other in former if user_labels(other.spec.labels)]
+    labels = labelled[-1] if labelled else {}
+    flags = [
+        f"--label-add {shlex.quote(f'{key}={value}')}"
+        for key, value in sorted(labels.items())
+        if key not in node.spec.labels
+    ]
+    commands = [f"swarmlet node update {' '.join(flags)} {node.id}"] if flags else []
+    commands += [command for other in former for command in removal_commands(other)]
+    entries = " and ".join(f"{other.id} at {other.status.addr}" for other in former)
+    removal = "remove the old entry" if len(former) == 1 else "remove the old entries"
+    aim = f"get its labels back and {removal}" if flags else removal
+    return (
+        f"The swarm already lists {node.description.hostname} as {entries}.\n"
+        f"If that was this host, run this on a manager to {aim}:\n\n"
+        + "".join(f"    {command}\n" for command in commands)
+    )
