@@ -339,7 +339,8 @@ class SwarmNode:
         if self.manager is not None:
             from swarmlet.node.manager.quorum_warnings import manager_leave_warning
 
-            raise FailedPrecondition(manager_leave_warning(self.manager.raft))
+            view = self.manager.store.view
+            raise FailedPrecondition(manager_leave_warning(self.manager.raft, view.hostname))
 
     async def leave(self, *, force: bool) -> list[str]:
         """Gives up this node's vote, tasks and networks; returns warnings. Call `stop` afterwards.

@@ -197,6 +197,7 @@ def test_a_leader_that_leaves_hands_over_and_is_missed_by_nobody(group: Commands
     other, third = (name for name in MANAGERS if name != leader)
     output = group.swarmlet("swarm", "leave", node=leader, fails=True)
     assert "participating as a manager" in output and "--force" in output
+    assert "node demote" in output and "inaccessible" not in output
 
     assert _warnings_of_leaving(group, leader) == []
 

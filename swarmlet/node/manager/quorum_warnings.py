@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from swarmlet.raft.consensus import Consensus
-from swarmlet.raft.membership import fault_tolerance_warning
+from swarmlet.raft.membership import fault_tolerance_warning, keeps_majority
 
 
 def lone_manager_warnings(raft: Consensus) -> list[str]:
@@ -15,7 +17,8 @@ def lone_manager_warnings(raft: Consensus) -> list[str]:
     ]
 
 
-def manager_leave_warning(raft: Consensus) -> str:
+def manager_leave_warning(raft: Consensus, hostname_of: Callable[[str], str]) -> str:
+    """Says what `swarm leave --force` would do on this manager, and how to leave without it."""
     members = len(raft.members)
     text = "You are attempting to leave the swarm on a node that is participating as a manager. "
     if members == 0:
@@ -25,15 +28,27 @@ def manager_leave_warning(raft: Consensus) -> str:
             "Removing the last manager erases all current state of the swarm. "
             "Use `--force` to ignore this message."
         )
-    remaining, needed = members - len(raft.unreachable()) - 1, members // 2 + 1
-    if remaining < needed:
+    others = frozenset(member.node_id for member in raft.members) - {raft.node_id}
+    reached = others.difference(raft.unreachable())
+    demotion = f'"swarmlet node demote {raft.node_id}"'
+    # The same condition lets a manager that leaves give up its vote.
+    if keeps_majority(others, reached):
         text += (
-            f"Removing this node leaves {remaining} managers out of {members}. "
-            "Without a Raft quorum your swarm will be inaccessible. "
+            f"Run {demotion} first, or use `--force`. Either way it gives up its vote, and the swarm goes on."
         )
-    elif loss := fault_tolerance_warning(members - 1):
-        text += f"{loss[0].upper()}{loss[1:]}. "
-    return text + (
-        "The only way to restore a swarm that has lost consensus is to reinitialize it with "
-        "`--force-new-cluster`. Use `--force` to suppress this message."
+        loss = fault_tolerance_warning(len(others))
+        return f"{text} Afterwards {loss}." if loss else text
+    missing = sorted(others - reached)
+    text += (
+        f"It cannot give up its vote, because it cannot reach {', '.join(map(hostname_of, missing))}. "
+        f"Unless only the connection is broken, removing this node leaves {len(reached)} managers out of "
+        f"{members}. Without a Raft quorum your swarm will be inaccessible. "
+    )
+    if raft.leader is not None:
+        cure = f'demote what is lost with "swarmlet node demote {" ".join(missing)}"'
+    else:
+        cure = 'run "swarmlet swarm init --force-new-cluster" on the manager that is to stay'
+    return (
+        f"{text}First bring the missing managers back and run {demotion}, or {cure}. "
+        "Use `--force` to leave all the same."
     )

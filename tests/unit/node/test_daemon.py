@@ -299,7 +299,7 @@ async def test_a_manager_that_the_others_refuse_gives_up_its_vote_and_is_in_no_s
 def test_a_manager_that_still_waits_to_be_accepted_may_leave_without_harm() -> None:
     joining = cast(RaftNode, SimpleNamespace(members=[]))
 
-    warning = manager_leave_warning(joining)
+    warning = manager_leave_warning(joining, str)
 
     assert "not accepted it yet" in warning
     assert "quorum" not in warning

@@ -1,0 +1,34 @@
+"""What a manager that is asked to leave predicts."""
+
+import pytest
+
+from swarmlet.node.manager.quorum_warnings import manager_leave_warning
+from tests.unit.control.fakes import FakeConsensus
+
+
+def warning(members, lost="", *, has_leader=True):
+    raft = FakeConsensus("a", members)
+    raft.lost = dict.fromkeys(lost, 10.0)
+    raft.elect("a" if has_leader else None)
+    return manager_leave_warning(raft, str.upper)
+
+
+@pytest.mark.parametrize(("members", "lost"), [("ab", ""), ("abc", ""), ("abcd", "d"), ("abcde", "e")])
+def test_no_loss_is_predicted_if_the_others_can_go_on(members, lost):
+    said = warning(members, lost)
+
+    assert '"swarmlet node demote a"' in said and "the swarm goes on" in said
+    assert "inaccessible" not in said and "force-new-cluster" not in said
+
+
+def test_a_manager_that_the_majority_needs_is_told_to_demote_the_lost_one():
+    said = warning("abc", "c")
+
+    assert "cannot reach C" in said and "leaves 1 managers out of 3" in said and "inaccessible" in said
+    assert '"swarmlet node demote c"' in said and "force-new-cluster" not in said
+
+
+def test_without_a_leader_nobody_can_be_demoted():
+    said = warning("ab", "b", has_leader=False)
+
+    assert "--force-new-cluster" in said and "demote b" not in said
