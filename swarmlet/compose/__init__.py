@@ -9,3 +9,7 @@ from __future__ import annotations
 
 IMAGE_LABEL = "com.docker.stack.image"
 """The label of services with the image's name in the Compose file."""
+RESTART_WITH_LABEL = "swarmlet.restart-with"
+"""The label of a project's service with the names of those that it restarts with, separated by commas."""
+EXTENSION = "x-swarmlet"
+"""The key for the settings that Docker's files do not have."""

@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.compose.host_settings import set_bind_options, set_host_settings
 from swarmlet.compose.interpolation import OutsideValues
 from swarmlet.compose.project import Project, read_bytes
 from swarmlet.compose.schema import EXTENSION, NETWORK
@@ -29,6 +30,7 @@ M = TypeVar("M", bound=Message)
 F = TypeVar("F", pb.SecretSpec, pb.ConfigSpec)
 
 HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
+NOT_AWAITED = f"depends_on is not used without a condition: a stack waits for {HEALTHY} and {COMPLETED}"
 
 
 @dataclass(frozen=True)
@@ -68,6 +70,8 @@ def convert(project: Project, stack: str) -> Stack:
     """
     project = _with_built_images(replace(project, stack=stack))
     services = project.section("services")
+    if project.content.get("name", stack) != stack:
+        project.warn(("name",), f"name is not used: the stack is named {stack}, as in the command")
     for name in services:
         _check_image(project, name)
     networks, external = _networks(project)
@@ -118,6 +122,15 @@ def _check_image(project: Project, name: str) -> None:
 def _service(project: Project, name: str, *, must_complete: bool) -> pb.ServiceSpec:
     found = ServiceConverter(project, name, must_complete=must_complete).spec()
     spec = _read(project, ("services", name), pb.ServiceSpec, found)
+    service = project.section("services")[name]
+    try:
+        set_host_settings(spec, service.get(EXTENSION, {}), project.read_relative)
+    except ValueError as error:
+        project.refuse(("services", name, EXTENSION), f"service {name}: {error}")
+    chosen = {each.get("target"): each.get(EXTENSION) for each in service.get("volumes", ())}
+    for mount in spec.task_template.container_spec.mounts:
+        if mount.type == pb.MOUNT_TYPE_BIND and (options := chosen.get(mount.target)):
+            set_bind_options(mount, options)
     if must_complete:
         drop_inherited_check(spec)
     return spec
@@ -151,6 +164,7 @@ def _needs(project: Project, name: str) -> list[str]:
         # the other service's steps may be the migration that this one needs.
         has_steps = other in services and (_has_steps(services[name]) or _has_steps(services[other]))
         if condition not in (HEALTHY, COMPLETED) and not has_steps:
+            project.warn(("services", name, "depends_on"), NOT_AWAITED)
             continue
         place = ("services", name, "depends_on", other)
         if other not in services:

@@ -15,7 +15,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.networks import is_node_local
-from swarmlet.compose import IMAGE_LABEL, schema
+from swarmlet.compose import IMAGE_LABEL, host_settings, schema
 from swarmlet.compose.output import dump
 from swarmlet.compose.service import DEFAULT_FILE, DEFAULT_NETWORK
 from swarmlet.registry.reference import with_tag
@@ -177,9 +177,13 @@ class _Description:
         if kind == "volume" and source:
             own = options.get("Labels", {}).get(STACK_LABEL) == self._stack
             driver = options.get("DriverConfig", {})
-            described = _kept({"driver": driver.get("Name"), "driver_opts": driver.get("Options")})
+            labels = _labels(options.get("Labels", {}))
+            described = _kept(
+                {"driver": driver.get("Name"), "driver_opts": driver.get("Options"), "labels": labels}
+            )
             source = self._declare("volumes", source, described if own else {"external": True})
-        return schema.MOUNT.to_file({**mount, "Source": source})
+        extension = host_settings.bind_options_to_file(mount.get("BindOptions", {}))
+        return schema.MOUNT.to_file({**mount, "Source": source}) | _kept({schema.EXTENSION: extension})
 
     def _files(self, kind: str, references: Sequence[Mapping[str, Any]]) -> list[Any]:
         found: list[Any] = []
@@ -251,4 +255,7 @@ def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str
     }
     if "Autoscale" in found:
         found["Autoscale"] = {"Min": 0, **found["Autoscale"]}
-    return schema.EXTRAS.to_file(found)
+    if found.get("MaxConcurrent") == found.get("TotalCompletions"):
+        # Without the key, `replicas` is both.
+        found.pop("MaxConcurrent", None)
+    return schema.EXTRAS.to_file(found) | host_settings.to_file(template)

@@ -9,10 +9,11 @@ extending service's values win even then, and lists get no duplicates.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from swarmlet.compose import EXTENSION
 from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.limits import Budget
 from swarmlet.compose.suggestions import nearest, odd_character
@@ -95,6 +96,17 @@ class Location:
         parts = [*(str(part) for part in kind if part != "services"), *inner, key]
         self.findings.ignored.add(".".join(parts))
 
+    def warn_of_extension(self, value: Any) -> None:
+        """Warns that the keys of this `x-swarmlet` are not read here, and names the places where they are."""
+        places = sorted(self.records[0][1].extensions(""), key=lambda each: len(each[0]))
+        moved: dict[str, list[str]] = {}
+        for key in value if isinstance(value, dict) else ():
+            if place := next((path for path, record in places if key in record.fields), ""):
+                moved.setdefault(place, []).append(key)
+        advice = "; ".join(f"move {', '.join(keys)} to {place}" for place, keys in moved.items())
+        advice = advice or f"the settings of a service belong in services.NAME.{EXTENSION}"
+        self.warn(f"{EXTENSION} is not read here: {advice}")
+
 
 @dataclass(frozen=True)
 class FieldType:
@@ -129,6 +141,10 @@ class FieldType:
     def to_file(self, value: Any) -> Any:
         """Converts a value of Docker's API to its form in a file: the reverse of `to_api`."""
         return value
+
+    def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
+        """Yields each `x-swarmlet` that is read inside a value at `path`, with its own path."""
+        yield from ()
 
 
 class Text(FieldType):
@@ -351,6 +367,9 @@ class Items(FieldType):
     def to_file(self, value: list[Any]) -> list[Any]:
         return [item for item in map(self.item.to_file, value) if item != {}]
 
+    def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
+        return self.item.extensions(f"{path}[N]")
+
 
 class TextOrItems(Items):
     """`dns: 1.1.1.1` means the same as a list with one item."""
@@ -450,6 +469,8 @@ class Record(FieldType):
                     place.emptied.add((*place.path, key))
             elif key in self.unused:
                 place.ignore(key)
+            elif key == EXTENSION:
+                (inside / key).warn_of_extension(item)
             elif not key.startswith("x-"):
                 place.findings.add(self._unknown(key, item, inside))
         for key in self.required:
@@ -507,6 +528,14 @@ class Record(FieldType):
         found = {key: kind.to_file(value[kind.api]) for key, kind in known.items()}
         return {key: item for key, item in found.items() if not known[key].is_absent(item)}
 
+    def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
+        for key, kind in self.fields.items():
+            inner = f"{path}.{key}".removeprefix(".")
+            if key == EXTENSION and isinstance(kind, Record):
+                yield inner, kind
+            else:
+                yield from kind.extensions(inner)
+
 
 @dataclass(frozen=True)
 class Named(FieldType):
@@ -538,6 +567,9 @@ class Named(FieldType):
             name: self.item.extend(base[name], own[name]) for name in base if base[name] and own.get(name)
         }
         return {**base, **own, **both}
+
+    def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
+        return self.item.extensions(f"{path}.NAME")
 
 
 class Merged(Named):

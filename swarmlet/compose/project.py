@@ -22,6 +22,7 @@ from swarmlet.compose.field_types import Location, Record
 from swarmlet.compose.interpolation import Variables, interpolate
 from swarmlet.compose.limits import DEPTH_MAX, FILE_BYTES_MAX, Budget, TooLarge, located
 from swarmlet.compose.schema import DEPRECATED, EXTENSION, FILE
+from swarmlet.compose.unused import unused_in_stack, unused_keys
 from swarmlet.compose.yaml_loader import ComposeError, Document, KeyPath, parse
 from swarmlet.util.textfile import decode
 
@@ -52,6 +53,8 @@ class Project:
     findings: Diagnostics
     misfits: Set[KeyPath] = frozenset()
     """Paths of invalid values, which were left out."""
+    directory: Path = Path()
+    """The base of the relative paths that reading has left as they are."""
     stack: str = ""
     """The stack's name in the cluster, from `convert`: files are read without it."""
 
@@ -76,6 +79,10 @@ class Project:
     def labels(self, labels: Mapping[str, str] | None) -> dict[str, str]:
         """An object's labels in the cluster."""
         return {**(labels or {}), STACK_LABEL: self.stack}
+
+    def read_relative(self, path: str) -> bytes:
+        """Reads a file whose path is relative to the project's directory. Raises OSError."""
+        return self.read_file(self.directory / path)
 
     def refuse(self, path: KeyPath, text: str) -> None:
         """Records an error at `path` in the last file that has it, unless its value was already invalid."""
@@ -119,7 +126,10 @@ def read(
     files = [reader.file(source, directory) for source in sources]
     content = reader.together(files)
     content = {**content, "services": _enabled(content.get("services", {}), variables)}
-    return reader.project(content, files, directory)
+    project = reader.project(content, files, directory)
+    for path, text in unused_in_stack(project.content) if interpolated else ():
+        project.warn(path, text)
+    return project
 
 
 class NoSuchFile(ComposeError):
@@ -182,7 +192,12 @@ class Reader:
         content = with_resolved_builds(content, self.variables, directory)
         misfits = frozenset(problem.path for problem in self.findings.problems if problem.path)
         documents = [*self.included, *(file.document for file in files)]
-        return Project(content, documents, self.read_file, self.variables, self.findings, misfits)
+        project = Project(
+            content, documents, self.read_file, self.variables, self.findings, misfits, directory
+        )
+        for path, text in unused_keys(content) if self.interpolated else ():
+            project.warn(path, text)
+        return project
 
     def add_dotenv(self, directory: Path) -> None:
         """Adds the variables of `.env`, if there is one."""

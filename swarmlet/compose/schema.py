@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from swarmlet.compose import EXTENSION as EXTENSION
+from swarmlet.compose import host_settings
 from swarmlet.compose.field_types import (
     Count,
     Decimal,
@@ -40,6 +42,7 @@ from swarmlet.compose.syntax import (
     Attachments,
     Command,
     Dependencies,
+    EntryExtension,
     External,
     FileReferences,
     Healthcheck,
@@ -47,6 +50,7 @@ from swarmlet.compose.syntax import (
     Hosts,
     Keyed,
     Logging,
+    Mount,
     Port,
     Ports,
     Spread,
@@ -57,7 +61,6 @@ from swarmlet.compose.syntax import (
 )
 from swarmlet.compose.yaml_loader import BROKEN
 
-EXTENSION = "x-swarmlet"
 DEPRECATED = {
     "container_name": "Setting the container name is not supported.",
     "expose": "Exposing ports is unnecessary - services on the same network can access "
@@ -214,6 +217,7 @@ EXTRAS = Record(
         ),
         **SCHEDULE.fields,
         "follow_image": Duration(api="FollowImage"),
+        "max_concurrent": Count(api="MaxConcurrent"),
         "max_unavailable": Count(api="MaxUnavailable"),
         "max_unavailable_group": Text(api="Group"),
         "update_canary": Count(api="CanaryTasks"),
@@ -223,10 +227,12 @@ EXTRAS = Record(
         "pre_start_timeout": Duration(api="PreStartTimeout"),
         "restart_max_delay": Duration(api="MaxDelay"),
         "routes": Routes(Route(), api="Routes"),
-        "pin_volumes": Flag(api="PinVolumes"),
+        "pin_volumes": Switch(api="PinVolumes"),
         "single_writer": Switch(api="SingleWriter"),
         "sticky_volumes": Flag(api="StickyVolumes"),
         "sticky_wait": Duration(api="StickyWait"),
+        # Also here, since a stack ignores them among the service's own keys, as Docker's does.
+        **host_settings.FIELDS,
     }
 )
 """What Docker's services do not have; its client lets a service have any key that begins with x-."""
@@ -248,6 +254,7 @@ MOUNT = Record(
             api="VolumeOptions",
         ),
         "tmpfs": Record({"size": Size(api="SizeBytes"), "mode": FileMode(api="Mode")}, api="TmpfsOptions"),
+        EXTENSION: EntryExtension(host_settings.BIND_FIELDS),
     },
     required=("type",),
     unused=("image",),
@@ -292,7 +299,21 @@ _DEPENDENCY = Record(
         "restart": Flag(),
     }
 )
-PORT = Record(
+_PORT_EXTRAS = EntryExtension({"source": Word(("masquerade", "preserve"), "masquerade", api="Source")})
+
+
+class _PortFields(Record):
+    def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
+        # In host mode the server sees the client's address anyway.
+        extras = {} if value.get("mode") == "host" else value.get(EXTENSION, {})
+        return super().to_api(value) | _PORT_EXTRAS.to_api(extras)
+
+    def to_file(self, value: Mapping[str, Any]) -> dict[str, Any]:
+        extras = _PORT_EXTRAS.to_file(value)
+        return super().to_file(value) | ({EXTENSION: extras} if extras else {})
+
+
+PORT = _PortFields(
     {
         "name": Text(api="Name"),
         "target": Integer(api="TargetPort"),
@@ -300,6 +321,7 @@ PORT = Record(
         "protocol": Word(("tcp", "udp", "sctp"), "tcp", api="Protocol"),
         "mode": Word(("ingress", "host"), "ingress", api="PublishMode"),
         "host_ip": Text(api="HostIP"),
+        EXTENSION: _PORT_EXTRAS,
     },
     unused=("app_protocol",),
 )
@@ -328,7 +350,9 @@ class _Service(Record):
                 inner = found.setdefault("deploy", {})
                 for step in way[:-1]:
                     inner = inner.setdefault(step, {})
-                inner.setdefault(way[-1], amount)
+                kept, to_api = inner.setdefault(way[-1], amount), self.fields[key].to_api
+                if not place.keeps_variables and to_api(kept) != to_api(amount):
+                    (place / key).warn(f"{key} is not used: deploy.{'.'.join(way)} wins")
         return found
 
 
@@ -375,7 +399,7 @@ SERVICE = _Service(
         "tty": Flag(api="TTY"),
         "ulimits": Ulimits(Ulimit(), api="Ulimits"),
         "user": Text(api="User"),
-        "volumes": Keyed(TextOr(MOUNT, split_volume), key="target"),
+        "volumes": Keyed(Mount(MOUNT, split_volume), key="target"),
         "working_dir": Text(api="Dir"),
         EXTENSION: EXTRAS,
     },

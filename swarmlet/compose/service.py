@@ -20,7 +20,11 @@ _MOUNT_OPTIONS = {"volume": "volume", "bind": "bind", "npipe": "bind", "tmpfs": 
 _RESTART = re.compile(r"(no|always|unless-stopped|on-failure)(?::(\d{1,9}))?")
 DEFAULT_FILE = {"UID": "0", "GID": "0", "Mode": 0o444}
 _JOB_MODES = ("replicated-job", "global-job")
-_MODES_OF = {"autoscale": ("replicated",), **dict.fromkeys(schema.SCHEDULE.fields, _JOB_MODES)}
+_MODES_OF = {
+    "autoscale": ("replicated",),
+    "max_concurrent": ("replicated-job",),
+    **dict.fromkeys(schema.SCHEDULE.fields, _JOB_MODES),
+}
 
 
 RESTARTED_ANYWAY = (
@@ -136,7 +140,8 @@ class ServiceConverter:
             if autoscale and replicas is None:
                 replicas = autoscale["Min"]
             return {"Replicated": {"Replicas": replicas, "Autoscale": autoscale}}
-        job = {"MaxConcurrent": replicas, "TotalCompletions": replicas, "Schedule": self._schedule()}
+        concurrent = self._extras.get("MaxConcurrent", replicas)
+        job = {"MaxConcurrent": concurrent, "TotalCompletions": replicas, "Schedule": self._schedule()}
         return {"ReplicatedJob": job}
 
     def _routes(self) -> list[dict[str, Any]] | None:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.ports import parse_port
+from swarmlet.compose import EXTENSION
+from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.field_types import (
     Count,
     FieldType,
@@ -21,6 +23,7 @@ from swarmlet.compose.field_types import (
     Pairs,
     Record,
     Text,
+    TextOrItems,
     Value,
 )
 from swarmlet.compose.limits import located
@@ -28,6 +31,7 @@ from swarmlet.compose.limits import located
 PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _PORT_RANGE = re.compile(r"(?<![0-9])0*([0-9]{1,5})-0*([0-9]{1,5})(?![0-9])")
 NONE_AS_COMMAND = 'this runs a command NONE, which is never healthy: write ["NONE"], or disable: true'
+HOST_WITHOUT_ADDRESS = "an entry of extra_hosts without an address is not used: write NAME:ADDRESS"
 
 
 def split_command(text: str) -> list[str]:
@@ -123,6 +127,8 @@ class Hosts(Items):
             host, separator, address = entry.partition("=" if "=" in entry else ":")
             if separator:
                 found.append(f"{host}:{_bare(address)}")
+            else:
+                place.warn(HOST_WITHOUT_ADDRESS)
         return found
 
     def to_api(self, value: list[str]) -> list[str]:
@@ -151,6 +157,37 @@ class TextOr(FieldType):
             return self.expand(value)
         except ValueError as error:
             raise place.error(f"has an invalid spec: {value}: {error}") from None
+
+    def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
+        return self.record.extensions(path)
+
+
+class EntryExtension(Record):
+    """The `x-swarmlet` of a port or a mount. Its mistakes are warnings, as files with them were deployed."""
+
+    def read(self, value: Any, place: Location) -> Any:
+        given = value if isinstance(value, dict) else {}
+        known = {key: item for key, item in given.items() if key in self.fields}
+        if known != value and value is not None:
+            place.warn_of_extension({key: item for key, item in given.items() if key not in known})
+        trial = Diagnostics()
+        found = super().read(known, replace(place, findings=trial))
+        for problem in trial.problems:
+            place.warn(f"{EXTENSION}.{problem.path[-1]} is not used: it {problem.reason}")
+        return found
+
+
+@dataclass(frozen=True)
+class Unique(TextOrItems):
+    """A list in which an entry replaces an earlier one with the same `key`, also within one file."""
+
+    key: Callable[[Any], Hashable] = repr
+
+    def read(self, value: Any, place: Location) -> list[Any]:
+        return self.extend([], super().read(value, place))
+
+    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
+        return [*{self.key(item): item for item in (*base, *own)}.values()]
 
 
 @dataclass(frozen=True)
@@ -251,6 +288,9 @@ class Port(FieldType):
             return [self.record.read({**entry, "published": port}, place) for port in range(first, last + 1)]
         return [self.record.read(entry, place)]
 
+    def extensions(self, path: str) -> Iterator[tuple[str, Record]]:
+        return self.record.extensions(path)
+
 
 def _published_as(port: dict[str, Any] | str) -> tuple[int, str, int]:
     """Identifies a port by what it publishes, or by its target if the cluster chooses the number."""
@@ -270,6 +310,18 @@ def _long_port(port: pb.PortConfig) -> dict[str, Any]:
         "host_ip": "" if port.host_ip == "::" else port.host_ip,
     }
     return {key: value for key, value in found.items() if value}
+
+
+class Mount(TextOr):
+    """An entry of `volumes`. Options of the short syntax that `expand` leaves out are named as ignored."""
+
+    def read(self, value: Any, place: Location) -> Any:
+        found = super().read(value, place)
+        options = value.split(":")[2].split(",") if isinstance(value, str) and value.count(":") == 2 else ()
+        for option in options:
+            if option not in ("ro", "rw", "nocopy", *found.get("bind", {}).values()):
+                place.ignore(option)
+        return found
 
 
 def split_volume(spec: str) -> dict[str, Any]:

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Callable, Hashable
-from dataclasses import dataclass, replace
+from collections.abc import Hashable
+from dataclasses import replace
 from typing import Any, TypeVar
 
-from swarmlet.compose import schema
+from swarmlet.compose import host_settings, schema
 from swarmlet.compose.build_section import BUILD
 from swarmlet.compose.field_types import (
-    Count,
     Duration,
     FieldType,
     Flag,
@@ -29,10 +28,9 @@ from swarmlet.compose.field_types import (
     Size,
     Switch,
     Text,
-    TextOrItems,
     Word,
 )
-from swarmlet.compose.syntax import Attachments, Command, Port, Ports, TextOr, split_volume
+from swarmlet.compose.syntax import Attachments, Command, Mount, Port, Ports, TextOr, Unique, split_volume
 from swarmlet.compose.yaml_loader import BROKEN
 
 R = TypeVar("R", bound=Record)
@@ -115,11 +113,6 @@ class _Command(Command):
         return value is None
 
 
-class _SizeOrUnlimited(Size):
-    def read(self, value: Any, place: Location) -> str:
-        return "-1" if value in (-1, "-1") else super().read(value, place)
-
-
 class _Duration(Duration):
     """Compose also takes days and weeks."""
 
@@ -143,29 +136,6 @@ class _RestartCondition(Word):
         return super().read(synonyms.get(value, value) if isinstance(value, str) else value, place)
 
 
-class _DeviceCount(Integer):
-    def read(self, value: Any, place: Location) -> int:
-        return -1 if isinstance(value, str) and value.lower() == "all" else super().read(value, place)
-
-
-class _Gpus(Items):
-    def read(self, value: Any, place: Location) -> list[Any]:
-        return super().read([{"count": -1}] if value == "all" else value, place)
-
-
-@dataclass(frozen=True)
-class _Unique(TextOrItems):
-    """A list in which an entry replaces an earlier one with the same `key`, also within one file."""
-
-    key: Callable[[Any], Hashable] = repr
-
-    def read(self, value: Any, place: Location) -> list[Any]:
-        return self.extend([], super().read(value, place))
-
-    def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
-        return [*{self.key(item): item for item in (*base, *own)}.values()]
-
-
 class _Ports(Ports):
     def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
         return self.extend([], super().read(value, place))
@@ -182,7 +152,7 @@ class _PublishedPort(Integer):
         return 0 if value == "" else super().read(value, place)
 
 
-class _Mount(TextOr):
+class _Mount(Mount):
     def read(self, value: Any, place: Location) -> Any:
         found = super().read(value, place)
         if found is not BROKEN and "target" in found:
@@ -198,22 +168,6 @@ def _short_mount(text: str) -> dict[str, Any]:
     return found
 
 
-def _short_device(text: str) -> dict[str, str]:
-    source, *rest = text.split(":")
-    if len(rest) > 2:
-        raise ValueError("too many colons")
-    return {"source": source, **dict(zip(("target", "permissions"), rest, strict=False))}
-
-
-_DEVICE_REQUEST = Record(
-    {
-        "capabilities": Items(Text(), api="Capabilities"),
-        "count": _DeviceCount(least=-1, api="Count"),
-        "device_ids": Items(Text(), api="DeviceIDs"),
-        "driver": Text(api="Driver"),
-        "options": Pairs(api="Options"),
-    }
-)
 _RESOURCES = _inner(schema.DEPLOY, "resources")
 _DEPLOY = _extended_record(
     schema.DEPLOY,
@@ -223,39 +177,33 @@ _DEPLOY = _extended_record(
     ),
     resources=_extended_record(
         _RESOURCES,
-        reservations=_extended_record(_inner(_RESOURCES, "reservations"), devices=Items(_DEVICE_REQUEST)),
+        reservations=_extended_record(
+            _inner(_RESOURCES, "reservations"), devices=Items(host_settings.DEVICE_REQUEST)
+        ),
     ),
 )
 _MOUNT = _extended_record(
     schema.MOUNT,
     type=Word(("volume", "bind", "tmpfs", "npipe", "cluster", "image")),
-    bind=_extended_record(
-        _inner(schema.MOUNT, "bind"),
-        create_host_path=Switch(),
-        recursive=Word(("enabled", "disabled", "writable", "readonly")),
-    ),
+    bind=_extended_record(_inner(schema.MOUNT, "bind"), **host_settings.BIND_FIELDS),
     volume=_extended_record(_inner(schema.MOUNT, "volume"), labels=Pairs()),
 )
-_DEVICE = Record({"source": Text(), "target": Text(), "permissions": Text()}, required=("source",))
 _ENV_FILE = Record({"path": Text(), "required": Switch(), "format": Word(("raw",))}, required=("path",))
 _CHOICES = {"data": Items(Text()), "files": Items(Text())}
-# Volumes are pinned by default here, so false has a meaning.
-_EXTRAS = _extended_record(schema.EXTRAS, pin_volumes=Switch(), **_CHOICES)
+_EXTRAS = _extended_record(schema.EXTRAS, **_CHOICES)
 _SERVICE = _extended_record(
     schema.SERVICE,
-    **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), _Unique(Text())),
-    **dict.fromkeys(("label_file", "links", "security_opt", "volumes_from"), _Unique(Text())),
+    **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), Unique(Text())),
+    **dict.fromkeys(("label_file", "links", "volumes_from"), Unique(Text())),
     **dict.fromkeys(("container_name", "network_mode", "platform", "pull_policy", "runtime"), Text()),
     **dict.fromkeys(("cpu_period", "cpu_quota"), Integer(least=-1)),
-    **dict.fromkeys(("privileged", "use_api_socket"), Flag()),
     **dict.fromkeys(("command", "entrypoint"), _Command()),
     **{schema.EXTENSION: _EXTRAS},
+    **host_settings.FIELDS,
     build=BUILD,
     deploy=_DEPLOY,
-    devices=_Unique(TextOr(_DEVICE, _short_device), lambda device: device.get("target", device["source"])),
-    env_file=_Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
+    env_file=Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
     expose=Items(Scalar()),
-    gpus=_Gpus(_DEVICE_REQUEST),
     healthcheck=_extended_record(
         _inner(schema.SERVICE, "healthcheck"),
         **{
@@ -265,14 +213,13 @@ _SERVICE = _extended_record(
         },
     ),
     mem_limit=_MemoryLimit(),
-    mem_swappiness=Count(least=-1),
-    memswap_limit=_SizeOrUnlimited(),
     networks=Attachments(_extended_record(_inner(schema.SERVICE, "networks"))),
     ports=_Ports(Port(_extended_record(schema.PORT, published=_PublishedPort()))),
     shm_size=Size(),
     stop_grace_period=_Duration(api="StopGracePeriod"),
-    tmpfs=_Unique(Text(), lambda text: text.partition(":")[0]),
-    volumes=_Unique(_Mount(_MOUNT, _short_mount), lambda mount: mount.get("target")),
+    tmpfs=Unique(Text(), lambda text: text.partition(":")[0]),
+    use_api_socket=Flag(),
+    volumes=Unique(_Mount(_MOUNT, _short_mount), lambda mount: mount.get("target")),
 )
 FILE = _extended_record(
     schema.FILE,
@@ -280,8 +227,3 @@ FILE = _extended_record(
     networks=Named(_extended_record(schema.NETWORK, enable_ipv4=Switch())),
     **{schema.EXTENSION: Record(_CHOICES)},
 )
-
-
-def device_request(request: dict[str, Any]) -> dict[str, Any]:
-    """A request as Docker's API has it; without a number or ids, it is for all devices."""
-    return {**({} if "device_ids" in request else {"Count": -1}), **_DEVICE_REQUEST.to_api(request)}

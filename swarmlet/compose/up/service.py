@@ -11,13 +11,12 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.architectures import kernel_architectures
-from swarmlet.api.docker_json import from_docker
-from swarmlet.api.host_access import parse_device, set_security_options
+from swarmlet.compose import RESTART_WITH_LABEL, host_settings
 from swarmlet.compose.project import Project
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.kinds import LOCAL, Mount
-from swarmlet.compose.up.schema import device_request
+from swarmlet.compose.up.names import service_name
 from swarmlet.rules.project_files import PART_BYTES, is_folder
 from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import single_writer_refusal
@@ -26,6 +25,7 @@ from swarmlet.util.quantities import parse_bytes
 ENGINE_SOCKET = "/var/run/docker.sock"
 _CPU_PERIOD = 100_000
 """As engines report them."""
+_OF_FILES = ("uid", "gid", "mode")
 _TMPFS_DEFAULTS = ("rw", "noexec", "nosuid", "nodev")
 
 
@@ -46,6 +46,7 @@ def own_mounts(project: Project, name: str) -> list[Mount]:
         for reference in service.get(kind, ()):
             if source := mounted_file(project, kind, reference):
                 target = posixpath.join(directory, reference.get("target") or reference["source"])
+                project.findings.ignored.update(f"{kind}.{key}" for key in reference.keys() & _OF_FILES)
                 implied.append(
                     {"type": "bind", "source": source, "target": target, "read_only": True, LOCAL: True}
                 )
@@ -98,7 +99,11 @@ def _tmpfs(text: str, ignored: set[str]) -> Mount:
 def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dict[str, Any]:
     """The service without its mounts, in the keys that a stack has. `complete_spec` adds the rest."""
     service: dict[str, Any] = deepcopy(project.section("services")[name])
-    deploy = service.setdefault("deploy", {})
+    deploy, chosen = service.setdefault("deploy", {}), service.get(EXTENSION, {})
+    service |= {key: chosen.pop(key) for key in chosen.keys() & host_settings.FIELDS.keys()}
+    # A job is not restarted, and a change of its labels would run it.
+    if (others := restarted_with(project.stack, service)) and not deploy.get("mode", "").endswith("-job"):
+        deploy["labels"] = {**deploy.get("labels", {}), RESTART_WITH_LABEL: ",".join(others)}
     service["environment"] = {
         # Compose has no templates.
         key: value and value.replace("{{", '{{"{{"}}')
@@ -125,11 +130,19 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     if architecture not in ("", "arm", "386"):
         constraint = f"node.platform.arch=={kernel_architectures(architecture)[0]}"
         deploy.setdefault("placement", {}).setdefault("constraints", []).append(constraint)
+    elif "platform" in service and "build" not in service:
+        project.findings.ignored.add("platform")
     if service.get("pull_policy") == "always" and "image" in service:
         service.pop("build", None)
     _set_networks(project, name, service)
     _set_ports(service, project.findings.ignored)
     return service
+
+
+def restarted_with(stack: str, service: Mapping[str, Any]) -> list[str]:
+    """The names in the swarm of the service's dependencies that have `restart: true`."""
+    dependencies = service.get("depends_on", {})
+    return sorted(service_name(stack, key) for key in dependencies if dependencies[key].get("restart"))
 
 
 def network_of_mode(mode: str) -> str:
@@ -144,6 +157,7 @@ def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
             text = f"service {name} declares mutually exclusive `network_mode` and `networks`"
             project.refuse(("services", name, "network_mode"), text)
         service["networks"] = {network_of_mode(mode): None}
+        project.findings.ignored.update(service.keys() & {"container_name"})
         if mode in ("host", "none") and service.pop("ports", None):
             project.warn(("services", name, "ports"), f"ports are not published with network_mode: {mode}")
         elif mode == "bridge":
@@ -186,63 +200,41 @@ def _link_names(project: Project, name: str) -> Iterator[str]:
                 yield alias
 
 
-def complete_spec(project: Project, name: str, spec: pb.ServiceSpec, directory: Path) -> None:
-    """Adds to the spec of a rewritten service what the file of a stack cannot say. Records errors."""
+def complete_spec(project: Project, name: str, spec: pb.ServiceSpec, original: Mapping[str, Any]) -> None:
+    """Adds to the spec of a rewritten service what the file of a stack cannot say. Records errors.
+
+    `original` is the service before it was rewritten.
+    """
     service = project.section("services")[name]
+    requests = service["deploy"].get("resources", {}).get("reservations", {}).get("devices", ())
+    if service.get("runtime") == "nvidia" and not (requests or service.get("gpus")):
+        requests = [{"driver": "nvidia", "capabilities": ["gpu"]}]
     try:
-        _set_privileges(service, spec.task_template.container_spec, project, directory)
-        _set_swap(service, spec.task_template.resources)
+        host_settings.set_host_settings(spec, service, project.read_relative, requests)
     except ValueError as error:
         project.refuse(("services", name), f"service {name}: {error}")
     written = {mount.get("target"): mount for mount in service["volumes"]}
     for mount in spec.task_template.container_spec.mounts:
         _set_mount_options(written.get(mount.target or None, {}), mount, project.findings.ignored)
+    for entry in original.get("volumes", ()):
+        is_sent = entry["type"] == "bind" and written.get(entry.get("target"), {}).get("type") != "bind"
+        project.findings.ignored.update(_lost_bind_options(entry) if is_sent else ())
     _set_rollout(service, spec)
 
 
-def _set_privileges(
-    service: Mapping[str, Any], container: pb.ContainerSpec, project: Project, directory: Path
-) -> None:
-    privileges = pb.Privileges(privileged=service.get("privileged", False))
-    written = service.get("security_opt", ())
-    options = [text.lower() if text.startswith("no-new-privileges") else text for text in written]
-    set_security_options(
-        privileges, options, "security_opt", lambda path: project.read_file(directory / path)
-    )
-    reserved = service["deploy"].get("resources", {}).get("reservations", {}).get("devices", ())
-    requests = [
-        *reserved,
-        *({**gpu, "capabilities": [*gpu.get("capabilities", ()), "gpu"]} for gpu in service.get("gpus", ())),
-    ]
-    if service.get("runtime") == "nvidia" and not requests:
-        requests.append({"driver": "nvidia", "capabilities": ["gpu"]})
-    for device in service.get("devices", ()):
-        if "=" in device["source"] and not device["source"].startswith("/"):
-            requests.append({"driver": "cdi", "device_ids": [device["source"]]})
-        else:
-            parts = (device["source"], device.get("target"), device.get("permissions"))
-            privileges.devices.append(parse_device(":".join(filter(None, parts))))
-    privileges.device_requests.extend(from_docker(pb.DeviceRequest, device_request(r)) for r in requests)
-    container.privileges.MergeFrom(privileges)
-
-
-def _set_swap(service: Mapping[str, Any], resources: pb.ResourceRequirements) -> None:
-    if "mem_swappiness" in service:
-        resources.memory_swappiness = service["mem_swappiness"]
-    total, memory = int(service.get("memswap_limit", 0)), resources.limits.memory_bytes
-    if total > 0 and not 0 < memory <= total:
-        raise ValueError("memswap_limit includes the memory: it needs a mem_limit that is not larger")
-    if total and memory:
-        resources.swap_bytes = -1 if total == -1 else total - memory
+def _lost_bind_options(mount: Mount) -> Iterator[str]:
+    """Yields the keys that mean nothing for a path of the project, which becomes a volume or a copy."""
+    for key in ("bind", EXTENSION):
+        options = mount.get(key, {}).items()
+        yield from (f"volumes.{key}.{name}" for name, value in options if value is not True)
+    if "consistency" in mount:
+        yield "volumes.consistency"
 
 
 def _set_mount_options(written: Mount, mount: pb.Mount, ignored: set[str]) -> None:
     if mount.type == pb.MOUNT_TYPE_BIND:
-        bind, options = written.get("bind", {}), mount.bind_options
-        options.create_mountpoint = bind.get("create_host_path", True)
-        options.non_recursive = bind.get("recursive") == "disabled"
-        options.read_only_non_recursive = mount.read_only and bind.get("recursive") == "writable"
-        options.read_only_force_recursive = mount.read_only and bind.get("recursive") == "readonly"
+        bind = {"create_host_path": True, **written.get("bind", {}), **written.get(EXTENSION, {})}
+        host_settings.set_bind_options(mount, bind)
         if "selinux" in bind:
             ignored.add("volumes.bind.selinux")
     elif labels := written.get("volume", {}).get("labels"):

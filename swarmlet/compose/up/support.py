@@ -75,6 +75,7 @@ def check_support(project: Project) -> list[str]:
         _check_addresses(project, name, service)
     if any(network.get("enable_ipv4") is False for network in project.section("networks").values()):
         ignored.add("networks.enable_ipv4")
+    ignored.update(project.content.keys() & {"models"})
     return sorted(ignored | project.findings.ignored)
 
 
@@ -89,6 +90,11 @@ def _ignored(service: Mapping[str, Any]) -> Iterator[str]:
         yield from (f"networks.{key}" for key in _IGNORED_OF_ATTACHMENTS if key in (settings or ()))
     if any("app_protocol" in port for port in service.get("ports", ())):
         yield "ports.app_protocol"
+    for mount in service.get("volumes", ()):
+        # Compose ignores the options of other types.
+        for kind in mount.keys() & {"bind", "image", "tmpfs", "volume"} - {mount["type"]}:
+            options = mount[kind] if isinstance(mount[kind], dict) else ()
+            yield from [f"volumes.{kind}.{key}" for key in options] or [f"volumes.{kind}"]
 
 
 def _check_addresses(project: Project, name: str, service: Mapping[str, Any]) -> None:

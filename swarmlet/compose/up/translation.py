@@ -128,7 +128,7 @@ def translate(
     stack = convert(project, name)
     for key, spec in stack.services.items():
         spec.name = service_name(name, key)
-        complete_spec(project, key, spec, application.origin.directory)
+        complete_spec(project, key, spec, services[key])
         if key in completing or _is_unwatched_one_shot(every, key, spec):
             drop_inherited_check(spec)
     validate(project, stack)

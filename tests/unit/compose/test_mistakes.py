@@ -81,8 +81,9 @@ networks: {default: {enable_ipv4: true}}
 
 
 def test_files_for_docker_compose_go_on() -> None:
-    (ignored, deprecated) = a_project(EVERY_KEY).warnings
+    (unused, ignored, deprecated) = a_project(EVERY_KEY).warnings
 
+    assert "restart below depends_on" in unused
     assert "blkio_config, build," in ignored
     assert "deploy.resources.reservations.devices" in ignored
     assert "expose" in deprecated

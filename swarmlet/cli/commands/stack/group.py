@@ -219,11 +219,14 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
 
 
 def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
-    """Warnings about what `compose up` would carry out."""
+    """Warnings about what `compose up`, or another place in the file, would carry out."""
+    from swarmlet.compose import EXTENSION, host_settings
     from swarmlet.compose.up.support import supported_keys
 
     if keys := supported_keys(project.findings.ignored):
         yield f'"swarmlet compose up" carries out what a stack ignores: {", ".join(keys)}'
+    if keys := sorted(project.findings.ignored & host_settings.FIELDS.keys()):
+        yield f"below a service's {EXTENSION}, a stack carries out: {', '.join(keys)}"
     if project.findings.relative_mounts and options.choose()[0].startswith("ssh://"):
         yield (
             f"the relative mounts {', '.join(sorted(project.findings.relative_mounts))} become paths of this "
