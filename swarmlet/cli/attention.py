@@ -86,3 +86,4 @@ def _lines(notices: Iterable[Notice]) -> Iterator[str]:
     for notice in ordered:
         yield f"- {one_line(notice.text)}"
         yield from (f"  {one_line(line)}" for line in notice.remedy.split("\n") if line)
+        yield from (one_line(line) for line in notice.snippet.split("\n") if line)

@@ -21,6 +21,8 @@ GIT_HEADER: Final = "SWARMLET.git"
 """On an archive's file: TRACKED or UNTRACKED. Without it, nobody knows whether git tracked the file."""
 TRACKED: Final = "tracked"
 UNTRACKED: Final = "untracked"
+MODIFIED_HEADER: Final = "SWARMLET.modified"
+"""On a file that git does not track: its time of modification, in nanoseconds, when it was first sent."""
 GENERATION_HEADER: Final = "SWARMLET.generation"
 """On an archive's first entry. It changes when `up` cannot see the previous archive, as after `down`.
 

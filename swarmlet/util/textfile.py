@@ -20,7 +20,7 @@ def decode(data: bytes, name: str) -> str:
     It is UTF-8, or what its mark says; PowerShell writes UTF-16. `name` is for errors: raises
     ValueError with the line where the text is neither.
     """
-    mark, encoding = next(((m, e) for m, e in _MARKS if data.startswith(m)), (b"", _unmarked(data)))
+    mark, encoding = encoding_of(data)
     try:
         text = data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
@@ -29,6 +29,11 @@ def decode(data: bytes, name: str) -> str:
         kind = encoding.removesuffix("-le").removesuffix("-be").upper()
         raise ValueError(f"{name}:{line}: invalid {kind}: save the file as UTF-8") from None
     return _with_newlines(text)
+
+
+def encoding_of(data: bytes) -> tuple[bytes, str]:
+    """Returns the file's byte order mark, which may be empty, and the encoding of the rest."""
+    return next(((m, e) for m, e in _MARKS if data.startswith(m)), (b"", _unmarked(data)))
 
 
 def _unmarked(data: bytes) -> str:

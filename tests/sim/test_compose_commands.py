@@ -208,13 +208,13 @@ async def test_up_fails_if_another_deployment_has_overtaken_it(shop):
 
 
 @story
-async def test_restart_brings_no_files_that_are_older_than_the_deployed_ones(shop):
-    shop.write(**{"web.conf": "broken"})
+async def test_restart_does_not_bring_the_files_of_a_release_that_was_rolled_back(shop):
+    commit(shop._directory, {"web.conf": "broken"})
     await shop.up()
     os.utime(shop._directory / "web.conf", (EPOCH.timestamp(),) * 2)
     await shop.compose("rollback")
 
-    assert "(web: mounted files that are older here)" in await shop.compose("restart", "web")
+    assert "not edited since the last deployment or rollback" in await shop.compose("restart", "web")
     assert shop.files_of_web() == (b"one", b"one")
 
     shop.write(**{"web.conf": "mended"})
@@ -225,13 +225,13 @@ async def test_restart_brings_no_files_that_are_older_than_the_deployed_ones(sho
 @story
 async def test_restart_brings_no_edit_together_with_an_outdated_file(shop):
     (shop._directory / "site").mkdir()
-    shop.write(**{"site/a": "colleague's", "site/b": "one"})
+    commit(shop._directory, {"site/a": "colleague's", "site/b": "one"})
     shop.services["web"]["volumes"].append("./site:/site:ro")
     await shop.up()
     shop.write(**{"site/a": "not pulled", "site/b": "two"})
     os.utime(shop._directory / "site/a", (EPOCH.timestamp(),) * 2)
 
-    assert "older here" in await shop.compose("restart", "web")
+    assert "not edited since" in await shop.compose("restart", "web")
 
     shop.write(**{"site/a": "colleague's"})
     os.utime(shop._directory / "site/a", (EPOCH.timestamp(),) * 2)
@@ -276,6 +276,21 @@ async def test_commands_say_when_they_include_a_service_of_another_profile(shop)
     assert "not enabled" not in await shop.compose("--profile", "tools", "restart")
     for verb in ("stop", "down"):
         assert "whose profile is not enabled: tool" in await shop.compose(verb)
+
+
+@story
+async def test_up_and_restart_hold_back_an_older_untracked_file_until_it_is_touched(shop):
+    await shop.up()
+    shop.write(**{"web.conf": "of last week"})
+    os.utime(shop._directory / "web.conf", (EPOCH.timestamp(),) * 2)
+
+    for output in (await shop.up(), await shop.compose("restart", "web")):
+        assert "./web.conf: NOT sent, since the deployed files are newer: web.conf" in output
+    assert shop.files_of_web() == (b"one", b"one")
+
+    (shop._directory / "web.conf").touch()
+    await shop.up()
+    assert shop.files_of_web() == (b"one", b"of last week")
 
 
 @story

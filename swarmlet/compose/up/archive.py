@@ -8,7 +8,7 @@ import os
 import stat
 import tarfile
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from swarmlet.rules.project_files import (
     ARCHIVE_ROOT,
     GENERATION_HEADER,
     GIT_HEADER,
+    MODIFIED_HEADER,
     PACKED_BYTES_MAX,
     PLACEHOLDERS,
 )
@@ -31,6 +32,13 @@ class Member(NamedTuple):
     """Of a link, its target."""
     git: str = ""
     """The value of GIT_HEADER."""
+    modified_ns: int = 0
+    """The value of MODIFIED_HEADER; 0 if there is none."""
+
+    @property
+    def content(self) -> tuple[bytes, int, bytes]:
+        """What a task gets."""
+        return self.type, self.mode, self.data
 
     @property
     def is_folder(self) -> bool:
@@ -48,6 +56,16 @@ class Archive(NamedTuple):
         return any(not (each.is_folder or path.name in PLACEHOLDERS) for path, each in self.members.items())
 
 
+def merged(archives: Iterable[Archive]) -> dict[Path, Member]:
+    """The members of all archives. Of a file that several have, the one that was modified last."""
+    members: dict[Path, Member] = {}
+    for archive in archives:
+        for path, member in archive.members.items():
+            if member.modified_ns >= members.get(path, member).modified_ns:
+                members[path] = member
+    return members
+
+
 def read_member(entry: Entry) -> Member:
     """Raises OSError."""
     path, found = entry
@@ -59,7 +77,7 @@ def read_member(entry: Entry) -> Member:
 
 
 def pack(archive: Archive) -> bytes:
-    """A compressed tar archive without times and owners, so that equal content gives equal bytes.
+    """A compressed tar archive without tar's times and owners, so that equal members give equal bytes.
 
     Raises CannotSend.
     """
@@ -73,6 +91,7 @@ def pack(archive: Archive) -> bytes:
             info = tarfile.TarInfo(str(ARCHIVE_ROOT / path.relative_to(source)))
             info.type, info.mode = member.type, member.mode
             headers = {GIT_HEADER: member.git, GENERATION_HEADER: archive.generation * (path == source)}
+            headers[MODIFIED_HEADER] = str(member.modified_ns or "")
             info.pax_headers = {name: value for name, value in headers.items() if value}
             if info.issym():
                 info.linkname = os.fsdecode(member.data)
@@ -95,6 +114,7 @@ def read_archive(packed: bytes, source: Path) -> Archive | None:
             content = tar.extractfile(info) if info.isreg() else None
             data = content.read() if content else os.fsencode(info.linkname)
             path = source / PurePosixPath(info.name).relative_to(ARCHIVE_ROOT)
-            members[path] = Member(info.type, info.mode, data, info.pax_headers.get(GIT_HEADER, ""))
+            git, modified = (info.pax_headers.get(name, "") for name in (GIT_HEADER, MODIFIED_HEADER))
+            members[path] = Member(info.type, info.mode, data, git, int(modified or 0))
         return Archive(members, tar.getmembers()[0].pax_headers.get(GENERATION_HEADER, ""))
     return None

@@ -9,12 +9,14 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
-from swarmlet.compose.up.archive import read_archive
+from swarmlet.compose.up.archive import merged, read_archive
 from swarmlet.compose.up.layout import Layout
 from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names, is_folder
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""
+MODIFIED_LABEL = "io.swarmlet.compose.modified"
+"""On the configs of a single file, what MODIFIED_HEADER is in an archive."""
 
 _Parts = Sequence[pb.ConfigReference]
 """The configs of one mount."""
@@ -43,6 +45,12 @@ class Deployed:
     older_holders: Mapping[str, str] = field(default_factory=dict)
     """By folder, a node with its files that removes all that the next archive lacks, tracked or not."""
     layout: Layout = field(default_factory=Layout)
+    single_files: Mapping[str, Callable[[], bytes | None]] = field(default_factory=dict)
+    """By source, also after `down`, what reads its content. That gives None for a folder."""
+    modified_ns: Mapping[str, int] = field(default_factory=dict)
+    """By source, the value of MODIFIED_LABEL."""
+    stored_ns: Mapping[str, int] = field(default_factory=dict)
+    """By source, when its configs were last changed, by the leader's clock."""
 
 
 def find_deployed(
@@ -64,6 +72,9 @@ def find_deployed(
                 mounted.setdefault(source, {}).setdefault((number, each.file.name), []).append(each)
     references = {source: list(each.values()) for source, each in mounted.items()}
     read_config = cache(read_config)
+    stored = _by_source(configs)
+    used = {source: [part.config_id for part in _in_order(each[0])] for source, each in references.items()}
+    ids = {source: [part.id for part in parts] for source, parts in stored.items()} | used
     folders = {name: pb.ProjectFolder() for container in containers for name in folder_names(container)}
     for copy in (copy for node in nodes for copy in node.description.volumes.folders):
         folders.setdefault(copy.name, pb.ProjectFolder()).MergeFrom(copy)
@@ -88,15 +99,19 @@ def find_deployed(
         },
         pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
         layout=Layout({service.spec.name: service.spec for service in services}, volumes, nodes),
+        single_files={source: partial(_single_file, each, read_config) for source, each in ids.items()},
+        modified_ns={source: max(map(_modified_ns, parts)) for source, parts in stored.items()},
+        stored_ns={s: max(p.updated_at.ToNanoseconds() for p in parts) for s, parts in stored.items()},
     )
 
 
 def untracked_sources(
     services: Sequence[pb.Service], configs: Sequence[pb.Config], read_config: Callable[[str], bytes]
 ) -> dict[str, list[pb.Config]]:
-    """Returns the configs of each folder that has files which git does not track, and is no volume.
+    """Returns the configs of each mount that `down` keeps, since it has files that git does not track.
 
-    The swarm may have the only copy of those files, as the server has under Docker Compose.
+    The swarm may have the only copy of those in a folder, as the server has under Docker Compose. For a
+    volume, the configs tell the next `up` how old its files are.
     """
     archives = find_deployed(services, configs, (), (), 0, read_config).archives
     in_volumes: set[str] = set()
@@ -104,16 +119,14 @@ def untracked_sources(
         container = service.spec.task_template.container_spec
         targets = {mount.target for mount in container.mounts if is_folder(mount)}
         in_volumes.update(each.config_name for each in container.configs if each.file.name in targets)
-    by_source: dict[str, list[pb.Config]] = {}
-    for config in sorted(configs, key=lambda config: config.spec.name):
-        if SOURCE_LABEL in config.spec.labels and config.spec.name not in in_volumes:
-            by_source.setdefault(config.spec.labels[SOURCE_LABEL], []).append(config)
     found = {}
-    for source, parts in by_source.items():
+    for source, parts in _by_source(configs).items():
         packed = archives[source]() if source in archives else [b"".join(read_config(p.id) for p in parts)]
-        for archive in filter(None, (read_archive(data, Path()) for data in packed)):
-            if any(member.git == UNTRACKED for member in archive.members.values()):
-                found[source] = parts
+        members = merged(filter(None, (read_archive(data, Path()) for data in packed))).values()
+        is_dated = any(map(_modified_ns, parts)) or any(member.modified_ns for member in members)
+        is_volume = any(part.spec.name in in_volumes for part in parts)
+        if (is_volume and is_dated) or any(member.git == UNTRACKED for member in members):
+            found[source] = parts
     return found
 
 
@@ -132,9 +145,36 @@ def _has_files(mounts: Sequence[_Parts], read_config: Callable[[str], bytes]) ->
 
 
 def _archives(mounts: Sequence[_Parts], read_config: Callable[[str], bytes]) -> list[bytes]:
-    ordered = (sorted(parts, key=lambda each: each.file.archive_part) for parts in mounts)
+    ordered = map(_in_order, mounts)
     ids = dict.fromkeys(tuple(p.config_id for p in parts) for parts in ordered if parts[0].file.archive_part)
     return [b"".join(map(read_config, each)) for each in ids]
+
+
+def _in_order(parts: _Parts) -> _Parts:
+    return sorted(parts, key=lambda each: each.file.archive_part)
+
+
+def _by_source(configs: Sequence[pb.Config]) -> dict[str, list[pb.Config]]:
+    found: dict[str, list[pb.Config]] = {}
+    # The number of a part is in its name.
+    for config in sorted(configs, key=lambda config: (len(config.spec.name), config.spec.name)):
+        if SOURCE_LABEL in config.spec.labels:
+            found.setdefault(config.spec.labels[SOURCE_LABEL], []).append(config)
+    return found
+
+
+def _single_file(ids: Sequence[str], read_config: Callable[[str], bytes]) -> bytes | None:
+    data = b"".join(map(read_config, ids))
+    archive = read_archive(data, Path())
+    if archive is None:
+        return data if len(ids) == 1 else None
+    root = next(iter(archive.members.values()))
+    return None if root.is_folder else root.data
+
+
+def _modified_ns(config: pb.Config) -> int:
+    text = config.spec.labels.get(MODIFIED_LABEL, "")
+    return int(text) if text.isdecimal() else 0
 
 
 def _remote_volumes(nodes: Sequence[pb.Node]) -> set[str] | None:

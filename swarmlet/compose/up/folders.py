@@ -32,6 +32,18 @@ def is_empty(folder: Path) -> bool:
     return all(stat.S_ISDIR(found.st_mode) or path.name in PLACEHOLDERS for path, found in _walk(folder))
 
 
+def has_files(path: Path, hidden: Set[Path] = frozenset()) -> bool:
+    """Whether it is a file, or a folder with one outside `hidden`. What cannot be read counts as one."""
+    try:
+        entries = _walk(path, hidden) if stat.S_ISDIR(path.lstat().st_mode) else [(path, path.lstat())]
+        return any(
+            not (stat.S_ISDIR(found.st_mode) or each.name in PLACEHOLDERS or each in hidden)
+            for each, found in entries
+        )
+    except OSError:
+        return True
+
+
 def is_server_data(folder: Path) -> bool:
     """Whether it has the files of a database server. Raises OSError."""
     return any(path.name in _DATABASE_FILES for path in folder.iterdir())

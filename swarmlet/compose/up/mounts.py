@@ -9,7 +9,6 @@ import re
 import shlex
 import stat
 from collections.abc import Mapping, Sequence, Set
-from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -17,16 +16,19 @@ from swarmlet.api import pb
 from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
-from swarmlet.compose.up.archive import Archive, pack, read_member
+from swarmlet.compose.up.archive import Archive, pack
+from swarmlet.compose.up.changes import Changes
 from swarmlet.compose.up.completeness import Use
-from swarmlet.compose.up.contents import HOW_TO_IMPORT, Contents, listed
-from swarmlet.compose.up.deployed import SOURCE_LABEL, Deployed
+from swarmlet.compose.up.contents import Contents
+from swarmlet.compose.up.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
 from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.links import stray_link
 from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.nesting import INNER, SECONDARY, is_pinned, shown
+from swarmlet.compose.up.proposal import Entry, propose, unsent_in_volume
 from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.single_file import version_to_send
 from swarmlet.compose.up.sources import Sources, may_create, slug
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import (
@@ -76,6 +78,7 @@ class Mounts:
         self._data = {path for path, kind in self._sources.kinds.items() if kind is Kind.DATA}
         self._packed: dict[str, tuple[list[dict[str, Any]], list[folders.Entry]]] = {}
         self._contents: dict[str, Contents] = {}
+        self._changes: dict[str, Changes] = {}
         self._packed_bytes = 0
         self._notes: dict[Path, str] = {}
         """On the credentials in each folder."""
@@ -90,7 +93,7 @@ class Mounts:
         """The paths of the project of which each task gets a copy."""
         self.lines: list[str] = []
         """For the user: what became of each mount."""
-        self.notices: dict[str, list[Notice | str]] = {}
+        self.notices: dict[str, list[Notice]] = {}
         """By service: what needs attention."""
         self.databases: dict[str, set[str]] = {}
         """By volume: the paths of the databases among the project's files."""
@@ -116,7 +119,8 @@ class Mounts:
                 elif source in self._data:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
                     result = pinned + self._describe_data(source)
-                    self._note_committed(name, mount)
+                    self._changes[shown] = unsent_in_volume(self._sources, source)
+                    self._note(name, shown)
                     self._note_image_files(name, mount)
                 else:
                     references, result = self._files(name, mount)
@@ -210,24 +214,12 @@ class Mounts:
         has_volume = self._sources.volume_name(source) in self._deployed.folders
         return has_volume and self._relative(source) not in self._deployed.sources
 
-    def _note_committed(self, service: str, mount: Mount) -> None:
-        """Notes the files that git tracks in a data folder: `git pull` would bring their changes."""
-        source = Path(mount["source"])
-        # What has a mount of its own is sent, or is named there.
-        inner = {path for path in self._sources.kinds if source in path.parents}
-        tracked = (path for path in self._sources.tracked_files(source) if path.is_file())
-        names = [str(p.relative_to(source)) for p in tracked if inner.isdisjoint({p, *p.parents})]
-        if names and not mount.get("read_only"):
-            example = next((name for name in names if not folders.is_database(source / name)), "")
-            target = PurePosixPath(mount.get("target", ""), example)
-            command = shlex.join(
-                ["swarmlet", "compose", "cp", f"{self._shown(mount)}/{example}", f"{service}:{target}"]
-            )
-            self.notices.setdefault(service, []).append(
-                f"{self._shown(mount)}: changes of {listed(names[:5], len(names))} are NOT sent, although "
-                "git tracks them: the folder is data"
-                + (f". To replace a file there: {command}" if example else "")
-            )
+    def propose(self) -> list[Entry]:
+        """Returns entries for the translated mounts of which the Compose file should say who owns them."""
+        return propose(self._sources, self._changes.values())
+
+    def _note(self, service: str, key: str) -> None:
+        self.notices.setdefault(service, []).extend(self._changes[key].notices())
 
     def _backup_note(self, service: str, mount: Mount) -> str:
         declared, mounts = self._project.section("services"), self._sources.mounts
@@ -238,7 +230,7 @@ class Mounts:
     def _shown(self, mount: Mount) -> str:
         if not self._sources.is_local(mount):
             return str(mount.get("source", ""))
-        return shown(self._relative(Path(mount["source"])))
+        return self._sources.shown(Path(mount["source"]))
 
     def _describe_data(self, path: Path) -> str:
         name = self._sources.volume_name(path)
@@ -247,13 +239,7 @@ class Mounts:
         former = next(map(self._sources.volume_name, around), None)
         if former in self._deployed.volumes and name not in self._deployed.volumes:
             state = f"new, with what tasks have written there in {former}"
-        line = f"volume {name}, {state}"
-        with suppress(OSError):
-            if not path.exists() or folders.is_empty(path):
-                return line
-        advice = "" if path in self._sources.chosen else f" (list what is no data below {EXTENSION}.files)"
-        way = "" if name in self._deployed.volumes else f". {HOW_TO_IMPORT}"
-        return f"{line}. What the folder has here is NOT sent{advice}{way}"
+        return f"volume {name}, {state}"
 
     def _describe_writes(self, service: str, mount: Mount) -> str:
         source = Path(mount["source"])
@@ -399,10 +385,9 @@ class Mounts:
             line = "an empty folder, since it does not exist here"
         if data := sorted(self._relative(path) for path in hidden - self._sources.covered(service, mount)):
             line += f", without the data in {', '.join(data)}"
-        if contents := self._contents.get(key):
-            line += contents.describe_untracked()
-            notices = (f"{self._shown(mount)}: {notice}" for notice in contents.notices())
-            self.notices.setdefault(service, []).extend(notices)
+        line += self._changes[key].describe()
+        self._note(service, key)
+        if not source.is_file():
             self._note_risk(service, mount)
         return [{**part, **common} for part in parts], line + self._notes.get(source, "")
 
@@ -459,26 +444,16 @@ class Mounts:
     ) -> tuple[list[dict[str, Any]], list[folders.Entry]]:
         name = f"{self._stack}_file-{slug(key)}"
         try:
-            contents = None
             if source.is_dir() or not source.exists():
-                deployed = self._deployed.archives.get(self._relative(source), list)()
-                if not deployed and self._sources.kinds[source] is Kind.FILES:
-                    deployed = self._left_by_down(name)
-                contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
-            found = contents.list_entries() if contents else folders.list_entries(source, hidden)
-            entries = self._without_secrets(found)
-            if link := stray_link(entries, self._sources.uses(source), self._sources.mounts):
-                raise CannotSend(f"has a link that leads outside of it ({link}), and into no other mount")
-            entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
-            if self._sources.kinds[source] is Kind.FOLDER:
-                entries = folders.without_scratch(entries)
-            mode, size = entries[0][1].st_mode, entries[0][1].st_size
-            # A plain config can be inspected. But nodes keep it in memory, which may be mounted with noexec.
-            is_plain = stat.S_ISREG(mode) and not mode & 0o111 and 0 < size <= PART_BYTES
-            if contents is not None:
-                data = self._pack_folder(source, contents, entries)
+                data, entries = self._pack_folder(key, name, source, hidden)
+                is_plain, labels = False, {}
             else:
-                data = source.read_bytes() if is_plain else pack(Archive({source: read_member(entries[0])}))
+                entries = folders.list_entries(source, hidden)
+                file, self._changes[key] = version_to_send(self._sources, self._deployed, source)
+                # A plain config can be inspected. But nodes keep it in memory, perhaps with noexec.
+                is_plain = not file.mode & 0o111 and 0 < len(file.data) <= PART_BYTES
+                data = file.data if is_plain else pack(Archive({source: file._replace(modified_ns=0)}))
+                labels = {MODIFIED_LABEL: str(file.modified_ns)} if file.modified_ns else {}
             self._packed_bytes += len(data)
             if self._packed_bytes > PROJECT_BYTES_MAX:
                 raise CannotSend(f"brings the project's files to more than {PROJECT_BYTES_MAX >> 20} MiB")
@@ -494,11 +469,11 @@ class Mounts:
             config = object_name(name) if is_plain else _part_names(name, len(starts))[number - 1]
             self.configs[f"/{config}"] = {
                 "name": config,
-                "labels": {SOURCE_LABEL: self._relative(source)},
+                "labels": {SOURCE_LABEL: self._relative(source), **labels},
                 "content": data[start : start + PART_BYTES].decode(errors="surrogateescape"),
             }
-            self.edited[config] = contents.edited if contents else [source]
-            details = {"mode": mode & 0o777} if is_plain else {"x-archive-part": number}
+            self.edited[config] = self._contents[key].edited if key in self._contents else [source]
+            details = {"mode": file.mode} if is_plain else {"x-archive-part": number}
             parts.append({"source": f"/{config}", **details})
         return parts, entries
 
@@ -509,12 +484,28 @@ class Mounts:
         complete = (names for names in candidates if stored.keys() >= set(names))
         return [b"".join(stored[each]() for each in names) for names in complete]
 
-    def _pack_folder(self, source: Path, contents: Contents, entries: list[folders.Entry]) -> bytes:
-        volume = self._sources.volume_name(source)
-        is_blind = self._is_blind(source)
+    def _pack_folder(
+        self, key: str, name: str, source: Path, hidden: Set[Path]
+    ) -> tuple[bytes, list[folders.Entry]]:
+        is_volume, is_blind = self._sources.kinds[source] is Kind.FOLDER, self._is_blind(source)
+        deployed = self._deployed.archives.get(self._relative(source), list)()
+        # A volume that was removed takes its files with it.
+        if not deployed and (is_blind or not is_volume):
+            deployed = self._left_by_down(name)
+        contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
+        found = contents.list_entries()
+        entries = self._without_secrets(found)
+        if link := stray_link(entries, self._sources.uses(source), self._sources.mounts):
+            raise CannotSend(f"has a link that leads outside of it ({link}), and into no other mount")
+        self._changes[key] = contents.changes
+        contents.note_secrets({path for path, _ in found} - {path for path, _ in entries})
+        entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
+        if is_volume:
+            entries = folders.without_scratch(entries)
         data = contents.pack(entries, is_blind=is_blind, removes_untracked=self._removes_untracked)
+        volume = self._sources.volume_name(source)
         self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
-        return data
+        return data, entries
 
 
 def _part_names(name: str, count: int) -> list[str]:

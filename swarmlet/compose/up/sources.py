@@ -10,23 +10,17 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any
 
-from swarmlet.compose.project import absolute
-from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up import folders
+from swarmlet.compose.up import folders, guesses
+from swarmlet.compose.up.changes import Changes
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.git import Checkout, GitFailed, find_checkout
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.names import object_name
-from swarmlet.compose.up.nesting import Nesting
+from swarmlet.compose.up.nesting import Nesting, shown
+from swarmlet.compose.up.owners import WILDCARD, Owner, Owners
 from swarmlet.compose.up.reader import Application
 from swarmlet.rules.project_files import PLACEHOLDERS
-
-_DATA_TARGET = re.compile(r"/var/lib/[^/]+|/var/log/.*")
-_DATA_NAMES = frozenset({"data", "uploads", "storage", "log", "logs", "backup", "backups"})
-_UNTRACKED_DATA_NAMES = _DATA_NAMES | {"upload", "media", "attachments", "sessions"}
-"""A project may have such a folder of its own, so these count only where git can say that it has not."""
 
 
 class Sources:
@@ -34,13 +28,14 @@ class Sources:
 
     def __init__(self, application: Application, mounts: Mapping[str, Sequence[Mount]], deployed: Deployed):
         self._application = application
-        self._directory = application.origin.directory
+        self.directory = application.origin.directory
         self._deployed = deployed
         inactive = {name: each.get("volumes", ()) for name, each in application.inactive.items()}
         self.mounts = {name: list(listed) for name, listed in {**mounts, **inactive}.items()}
         """Of all services, also with the subfolders that need a mount of their own."""
         paths = {Path(m["source"]) for listed in self.mounts.values() for m in listed if self.is_local(m)}
-        self.chosen = self._read_choices(paths)
+        self.owners = Owners(application, paths)
+        self.chosen = self.owners.chosen
         self.git_failures: dict[Path, str] = {}
         """Why git cannot say what it tracks in a folder of a checkout."""
         self._checkouts: dict[Path, Checkout | None] = {}
@@ -53,16 +48,18 @@ class Sources:
     def is_local(self, mount: Mount) -> bool:
         """Whether the source is a path of this computer, not of the node."""
         source = mount.get("source", "")
-        is_inside = self._directory.name and Path(source).is_relative_to(self._directory)
+        is_inside = self.directory.name and Path(source).is_relative_to(self.directory)
         is_written = source in self._application.written
         return mount["type"] == "bind" and bool(is_written or is_inside or mount.get(LOCAL))
 
     def relative(self, path: Path) -> str:
         """Returns the path relative to the project or to `~`, which is the same on every computer."""
         written = self._application.written.get(str(path), "")
-        return (
-            os.path.normpath(written) if written.startswith("~") else os.path.relpath(path, self._directory)
-        )
+        return os.path.normpath(written) if written.startswith("~") else os.path.relpath(path, self.directory)
+
+    def shown(self, path: Path) -> str:
+        """Returns the path as a Compose file has it."""
+        return shown(self.relative(path))
 
     def volume_name(self, path: Path) -> str:
         return object_name(f"{self._application.origin.name}_dir-{slug(self.relative(path))}")
@@ -96,7 +93,7 @@ class Sources:
         """What git tracks in the folder; None without git."""
         if folder not in self._checkouts:
             try:
-                self._checkouts[folder] = find_checkout(folder, self._directory)
+                self._checkouts[folder] = find_checkout(folder, self.directory)
             except (GitFailed, OSError) as error:
                 self._checkouts[folder], self.git_failures[folder] = None, str(error)
         return self._checkouts[folder]
@@ -106,45 +103,56 @@ class Sources:
         checkout = self.checkout(folder)
         return sorted(path for path in checkout.files if path.name not in PLACEHOLDERS) if checkout else []
 
-    def is_data_name(self, folder: Path, name: str) -> bool:
-        """Whether programs store data under that name; `folder` is the mounted one."""
-        return name in (_UNTRACKED_DATA_NAMES if self.checkout(folder) else _DATA_NAMES)
+    def is_writable(self, path: Path) -> bool:
+        """Whether a task may write there, or has written there."""
+        return self.kinds[path] is Kind.FOLDER or any(not use.get("read_only") for _, use in self.uses(path))
 
     def is_named_as_data(self, folder: Path) -> bool:
         """Whether the folder is mounted where programs store data. The project's own folder never is."""
-        if self._directory.is_relative_to(folder):
+        if self.directory.is_relative_to(folder):
             return False
         targets = (mount.get("target", "") for _, mount in self.uses(folder) if not mount.get("read_only"))
-        return folder.name == "uploads" or any(
-            _DATA_TARGET.fullmatch(target) or self.is_data_name(folder, PurePosixPath(target).name)
-            for target in targets
-        )
+        return guesses.is_named_as_data(folder, targets, has_git=self.checkout(folder) is not None)
 
-    def _read_choices(self, mounted: set[Path]) -> dict[Path, Kind]:
-        project, chosen = self._application.project, dict[Path, Kind]()
-        home = self._application.origin.variables.get("HOME", "~")
-        services = {**project.section("services"), **self._application.inactive}
-        lists: dict[tuple[str, ...], Any] = {(): project.section(EXTENSION)}
-        lists |= {("services", name): each.get(EXTENSION, {}) for name, each in services.items()}
-        for place, extension in lists.items():
-            for kind, text in (
-                (k, text) for k in (Kind.FILES, Kind.DATA) for text in extension.get(k.value, ())
-            ):
-                path = Path(absolute(self._directory, home + text[1:] if text.startswith("~") else text))
-                listed, keys = f"{EXTENSION}.{kind.value} lists {text}", (*place, EXTENSION, kind.value)
-                if mounted.isdisjoint({path, *path.parents}):
-                    project.refuse(keys, f"{listed}, which no service mounts: give a path of the project")
-                elif chosen.setdefault(path, kind) is not kind:
-                    project.refuse(keys, f"{listed}, which is listed below {chosen[path].value} too")
-                elif kind is Kind.DATA and self.is_single_file(path):
-                    project.refuse(keys, f"{listed}, which is a file: only a folder can be a volume")
-        return chosen
+    def is_local_data(self, folder: Path) -> bool:
+        """Whether the folder has only what a program has stored on this computer. Raises OSError.
+
+        The files' user says nothing: on a Mac, and for root, all that containers write belongs to the user.
+        """
+        if folders.is_server_data(folder):
+            return True
+        if self.tracked_files(folder):
+            return False
+        is_listed = self.owners.of(folder, folder / WILDCARD) is Owner.SERVER
+        return is_listed or self.is_named_as_data(folder) or folders.has_only_databases(folder)
+
+    def stored_ns(self, path: Path) -> int:
+        """When the swarm last got other files from that path; 0 if it has none."""
+        return self._deployed.stored_ns.get(self.relative(path), 0)
+
+    def new_changes(self, folder: Path) -> Changes:
+        """An empty record of what a deployment does with the folder."""
+        volume = self.volume_name(folder)
+        has_volume, was_sent = volume in self._deployed.volumes, self.was_sent(folder)
+        has_git = self.checkout(folder) is not None or folder in self.git_failures
+        is_left = has_volume and not was_sent and self.chosen.get(folder) is Kind.FILES
+        return Changes(
+            folder,
+            self.shown,
+            is_new=not (has_volume or was_sent),
+            is_routine=not (has_git or self.is_writable(folder)),
+            left_volume=volume if is_left else "",
+        )
 
     def _decide(self, path: Path) -> None:
         """Sets the path's kind, and gives it its own mount in the outer folders that must share it."""
         own = [mount for _, mount in self.uses(path)]
         has_writer = self.nesting.has_outer_writer(path)
-        self.kinds[path] = self.chosen.get(path) or self._kind(path, own, has_writer=has_writer)
+        kind = self.chosen.get(path) or self._kind(path, own, has_writer=has_writer)
+        if kind is Kind.DATA and path not in self.chosen and self._has_project_files(path):
+            # It stays the same volume, with all that tasks have written.
+            kind = Kind.FILES if self._deployed.obstacle else Kind.FOLDER
+        self.kinds[path] = kind
         self.nesting.share(path)
 
     def _kind(self, path: Path, uses: Sequence[Mount], *, has_writer: bool) -> Kind:
@@ -165,25 +173,20 @@ class Sources:
                 return Kind.DATA
             if not targets:
                 return writable if has_writer else Kind.FILES
-            if is_sent or self._directory.is_relative_to(path):
+            if is_sent or self.directory.is_relative_to(path):
                 return writable
             if not path.exists():
                 return Kind.DATA if all(map(may_create, uses)) else Kind.FILES
-            return Kind.DATA if folders.is_empty(path) or self._is_local_data(path) else writable
+            return Kind.DATA if folders.is_empty(path) or self.is_local_data(path) else writable
         except OSError:
             # As with the folder of a database server, which only its own user may read.
             return Kind.DATA if targets and not os.access(path, os.R_OK | os.X_OK) else Kind.FILES
 
-    def _is_local_data(self, path: Path) -> bool:
-        """Whether a new folder has what a program has stored on this computer. Raises OSError.
-
-        Owners say nothing: on a Mac, and for root, all that containers write belongs to the user.
-        """
-        if folders.is_server_data(path):
+    def _has_project_files(self, path: Path) -> bool:
+        """Whether a pattern says that files are sent into the folder, although it is or looks like data."""
+        if self.owners.has_own_pattern(path, Owner.PROJECT):
             return True
-        if self.tracked_files(path):
-            return False
-        return self.is_named_as_data(path) or folders.has_only_databases(path)
+        return self.owners.has_own_pattern(path, Owner.SERVER) and bool(self.tracked_files(path))
 
 
 def may_create(mount: Mount) -> bool:

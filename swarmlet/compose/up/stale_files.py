@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 
 from swarmlet.api import pb
-from swarmlet.compose.up.contents import listed
+from swarmlet.compose.up.changes import listed
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import is_folder, saved_files
 

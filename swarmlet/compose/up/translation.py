@@ -27,6 +27,7 @@ from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.kinds import Mount
 from swarmlet.compose.up.mounts import Mounts, Source
 from swarmlet.compose.up.names import dns_name, object_name, service_name
+from swarmlet.compose.up.proposal import Entry
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.service import (
     as_stack_service,
@@ -65,6 +66,8 @@ class Translation:
     """By config of a mount: the paths that differ from the deployed ones, if the config does."""
     checkout_notices: Sequence[Notice] = ()
     """What the checkout lacks, although it can be deployed."""
+    proposal: Sequence[Entry] = ()
+    """For the mounted paths of which neither git nor the Compose file says who owns them."""
 
     def notices_of(self, keys: Iterable[str]) -> list[Notice]:
         """Those of these services, each once."""
@@ -156,6 +159,7 @@ def translate(
         risks=mounts.risks,
         edited=mounts.edited,
         checkout_notices=checkout_notices,
+        proposal=mounts.propose(),
     )
 
 

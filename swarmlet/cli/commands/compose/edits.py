@@ -30,7 +30,7 @@ from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose import IMAGE_LABEL
-from swarmlet.compose.up.contents import listed
+from swarmlet.compose.up.changes import listed
 from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, translate
@@ -40,7 +40,7 @@ from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import State, read_state
 
 _FILES = "mounted files"
-_OLDER_FILES = "mounted files that are older here"
+_UNEDITED_FILES = "mounted files that were not edited since the last deployment or rollback"
 _STORING = {"allow_data_loss": False, "detach": False, "quiet": True, "wait_timeout": None}
 
 
@@ -68,8 +68,9 @@ def bring_files(
     """Gives the specs in `starting` their edited files, and warns of all other edits of the services.
 
     Returns the translation if any has got files. A service whose image, variables or settings differ too
-    keeps its files, as the new ones may need those. So does one for which a differing file is older than
-    its deployment: that is no edit, but a checkout that is behind, or a release that was rolled back.
+    keeps its files, as the new ones may need those. So does one with a differing file that is no edit since
+    its deployment: the checkout is behind, or the release was rolled back. An older untracked file does not
+    differ here, since the translation has held it back.
     """
     edits = _compare(client, services)
     if edits is None:
@@ -85,7 +86,7 @@ def bring_files(
             edited.append(change)
             del kinds[change.key]
         else:
-            kinds[change.key] = [_OLDER_FILES]
+            kinds[change.key] = [_UNEDITED_FILES]
     keys = {change.key for change in edited}
     _warn(kinds)
     unchanged = {c.key for c in edits.plan.services if c.spec.name in specs and c.key not in edits.kinds}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import click
@@ -16,10 +17,12 @@ from swarmlet.api.taskstate import has_run
 from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.commits import warn_if_behind
+from swarmlet.cli.commands.compose.owners import ask_for_owners, warn_of_unowned
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.compose.unset_variables import lost_variables
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.losses import Warnings
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.tasks import ingress_ports
 from swarmlet.cli.output.terminal import one_line
@@ -68,12 +71,17 @@ def deploy_project(
         client = options.connect()
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
         changing = keys if keys and given["no_deps"] else [*selected]
-        translation = translate(
+        translated = partial(
+            translate,
             application,
             deployed,
             removes_untracked=given["remove_untracked"],
             built=() if given["no_build"] else changing,
         )
+        translation = translated()
+        if translation.proposal and not (services or given["dry_run"]) and Warnings().can_ask:
+            ask_for_owners(application, translation.proposal)
+            translation = translated()
     finally:
         attention.warn(warnings_of(application.project))
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
@@ -85,6 +93,7 @@ def deploy_project(
             "Nothing was changed"
         )
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])
+    warn_of_unowned(application, translation.proposal)
     translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:

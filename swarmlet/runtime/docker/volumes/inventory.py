@@ -19,7 +19,7 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import CONFIG_ONLY_DRIVER
-from swarmlet.rules.project_files import FOLDER_LABEL, REMOTE_VOLUMES_MAX
+from swarmlet.rules.project_files import FOLDER_LABEL, RECORD, REMOTE_VOLUMES_MAX
 from swarmlet.rules.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.volumes.mount_table import read_mounts
@@ -95,7 +95,7 @@ class Inventory:
         for directory in self._folders.keys() - {Path(each.get("Mountpoint", "")) for each in volumes}:
             self._folders.pop(directory, None)
         for volume in sorted(volumes, key=lambda each: each["Name"]):
-            is_folder = FOLDER_LABEL in (volume.get("Labels") or {}) and volume["Name"] in inventory.names
+            is_folder = volume["Name"] in inventory.names and _is_folder(volume)
             if is_folder and len(inventory.folders) < FOLDERS_MAX:
                 inventory.folders.append(self.folder(Path(volume["Mountpoint"])).report(volume["Name"]))
         _add_origins(inventory, volumes)
@@ -136,6 +136,16 @@ class Inventory:
 def pause_after(check_seconds: float) -> float:
     """The seconds until the next check for writes, so that large volumes take a fiftieth of the time."""
     return min(max(1.0, check_seconds * 50), 30.0)
+
+
+def _is_folder(volume: Json) -> bool:
+    """Whether the volume gets a project's files. Blocks.
+
+    One that began as a data folder lacks the label, since an engine cannot add one. Its record tells.
+    """
+    if FOLDER_LABEL in (volume.get("Labels") or {}):
+        return True
+    return "_dir-" in volume["Name"] and os.path.lexists(Path(volume.get("Mountpoint", ""), RECORD))
 
 
 def _inventory(volumes: list[Json]) -> pb.VolumeInventory:

@@ -45,8 +45,11 @@ def test_data_folder_stays_a_volume_when_it_is_filled_here(shop):
 
     result = shop.run("compose", "up", "--dry-run")
 
-    assert "pinned volume shop_dir-state, as it is. What the folder has here is NOT sent" in result.stdout
-    assert shop.run("compose", "up").exit_code == 0
+    assert "pinned volume shop_dir-state, as it is" in result.stdout
+    for result in (shop.run("compose", "up"), shop.run("compose", "up")):
+        assert result.exit_code == 0
+        assert "./state: NOT sent, since the folder is a data volume: rows" in result.stderr
+        assert "\nx-swarmlet:\n  files:\n    - ./site/*\n    - ./state/*\n" in result.stderr
     assert shop.versions() == before
 
 

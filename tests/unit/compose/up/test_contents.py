@@ -1,5 +1,6 @@
 """Git says which files of a mounted folder are the project's, and a checkout deletes no others."""
 
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -70,7 +71,9 @@ def test_local_uploads_that_appear_later_change_nothing(shop):
 def test_only_git_can_say_that_a_folder_for_data_has_files_of_the_project(shop, has_git, line):
     (commit if has_git else write)(shop, {"red/flows.json": "[]"})
 
-    assert line in mounting(shop, "./red:/data", files={"red/.sessions.json": "{}"}).mounts[0]
+    translation = mounting(shop, "./red:/data", files={"red/.sessions.json": "{}"})
+
+    assert line in (translation.mounts[0] if has_git else said(translation))
 
 
 def test_without_git_a_likely_data_folder_stays_behind_unless_it_was_sent(shop):
@@ -136,15 +139,21 @@ def test_deployed_uploads_stay_when_another_mount_covers_them(shop, cover):
     assert "uploads/1" in sent(mounting(shop, "./d:/d", cover, deployed=deployed))
 
 
-def test_without_git_removals_are_named_and_spare_what_may_be_data(shop):
+@pytest.mark.parametrize(
+    ("mode", "removes_untracked", "left"),
+    [("ro", False, {"a"}), ("rw", False, {"a", "b", "uploads/1"}), ("rw", True, {"a", "uploads/1"})],
+)
+def test_without_git_nothing_is_removed_unasked_where_tasks_write(shop, mode, removes_untracked, left):
     deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/a": "", "d/b": "", "d/uploads/1": ""}))
     (shop / "d/b").unlink()
     shutil.rmtree(shop / "d/uploads")
 
-    translation = mounting(shop, "./d:/d", deployed=deployed)
+    translation = mounting(shop, f"./d:/d:{mode}", deployed=deployed, removes_untracked=removes_untracked)
 
-    assert sent(translation).keys() == {"a", "uploads/1"}
-    assert "./d: removing 1 deployed file that this checkout lacks: b" in said(translation)
+    assert sent(translation).keys() == left
+    assert re.search(
+        f"{'keeping' if 'b' in left else 'removing'} .* this checkout lacks: b", said(translation)
+    )
 
 
 def test_a_commit_or_another_checkout_alone_changes_nothing(shop):
@@ -175,17 +184,6 @@ def test_a_node_that_would_delete_unknown_files_after_down_stops_the_deployment(
         translation.check_volumes(["web"])
     translation.check_volumes(["web"], allows_loss=True)
     mounting(shop, "./d:/d", deployed=running).check_volumes(["web"])
-
-
-def test_committed_files_of_a_data_folder_are_said_not_to_be_sent(shop):
-    commit(shop, {"d/flows.json": "[]", "d/.gitkeep": ""})
-
-    translation = mounting(shop, "./d:/data", deployed=Deployed(volumes={"shop_dir-d"}))
-
-    assert said(translation) == (
-        "./d: changes of flows.json are NOT sent, although git tracks them: the folder is data. "
-        "To replace a file there: swarmlet compose cp ./d/flows.json web:/data/flows.json"
-    )
 
 
 @pytest.mark.parametrize(

@@ -92,10 +92,13 @@ def test_folder_arrives_with_modes_and_links_in_several_configs(tmp_path):
 
 def test_only_a_change_of_content_or_mode_changes_the_configs(tmp_path):
     def configs():
-        return mounting(tmp_path, "./app:/app:ro").stack.configs
+        return mounting(tmp_path, "./app:/app:ro", "./one:/one:ro", deployed=deployed).stack.configs
 
-    write(tmp_path, {"app/run": "a"})
+    deployed = deployed_by(
+        mounting(tmp_path, "./app:/app:ro", "./one:/one:ro", files={"app/run": "a", "one": "1"})
+    )
     first = configs()
+    os.utime(tmp_path / "one", (1, 1))
     os.utime(tmp_path / "app/run", (1, 1))
     assert configs() == first
     (tmp_path / "app/run").chmod(0o755)
@@ -121,16 +124,16 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
     [
         ("./d:/d", {}, {}, "pinned volume shop_dir-d, new and empty"),
         ("./d:/d", {"d/.gitkeep": "", "d/sub/": ""}, {}, "pinned volume shop_dir-d, new and empty"),
-        ("./d:/d", {"d/PG_VERSION": "17"}, {}, "new and empty. What the folder has here is NOT sent"),
-        ("./d:/app/uploads", {"d/a.png": ""}, {}, "What the folder has here is NOT sent"),
-        ("./d:/data", {"d/x/a": b"SQLite format 3\0"}, {}, "What the folder has here is NOT sent"),
+        ("./d:/d", {"d/PG_VERSION": "17"}, {}, "NOT sent, since the folder is a data volume: PG_VERSION"),
+        ("./d:/app/uploads", {"d/a.png": ""}, {}, "NOT sent, since the folder is a data volume"),
+        ("./d:/data", {"d/x/a": b"SQLite format 3\0"}, {}, "NOT sent, since the folder is a data volume"),
         (
             "./d:/app",
             {"d/x/a": b"SQLite format 3\0", "d/x/a-wal": "", "d/code": ""},
             {},
             "1 file, sent with the service, into",
         ),
-        ("./d:/data", {"d/a": ""}, {"deployed": OLD}, "What the folder has here is NOT sent"),
+        ("./d:/data", {"d/a": ""}, {"deployed": OLD}, "NOT sent, since the folder is a data volume"),
         (
             "./d:/d",
             {"d/a": ""},
@@ -169,7 +172,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
             "./d:/d",
             {"d/a.db": b"SQLite format 3\0", "d/a.db-wal": "a"},
             {},
-            "What the folder has here is NOT sent",
+            "NOT sent, since the folder is a data volume",
         ),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {o: bind, device: ./d}}}"}, "volume shop_dir-d"),
         ("v:/d", {}, {"top": "volumes: {v: {driver_opts: {type: nfs, device: ':/d'}}}"}, ": volume shop_v"),
@@ -179,7 +182,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
 def test_what_becomes_of_a_mount(tmp_path, mount, files, given, line):
     translation = mounting(tmp_path, mount, files=files, variables={"PWD": str(tmp_path)}, **given)
 
-    assert line in translation.mounts[0]
+    assert line in "\n".join([translation.mounts[0], *map(str, translation.notices_of(["web"]))])
     assert bool(container_of(translation).mounts) == (not translation.stack.configs or "into" in line)
     assert bool(translation.stack.configs) == ("1 file" in line or "an empty folder" in line)
 

@@ -26,7 +26,7 @@ from swarmlet.cli.losses import Warnings
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
-from swarmlet.compose.up.contents import NAMES_MAX, listed
+from swarmlet.compose.up.changes import NAMES_MAX, listed
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, translate

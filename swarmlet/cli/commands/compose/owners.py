@@ -1,0 +1,98 @@
+"""Has the Compose file say who owns the mounted paths that git does not track."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, cast
+
+import click
+
+from swarmlet.cli import attention
+from swarmlet.cli.output.terminal import one_line
+from swarmlet.compose.project import Source
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.up.amendment import amended, extended
+from swarmlet.compose.up.changes import listed
+from swarmlet.compose.up.owners import Owner
+from swarmlet.compose.up.proposal import Entry, as_lists, as_yaml
+from swarmlet.compose.up.reader import Application
+from swarmlet.compose.yaml_loader import parse
+from swarmlet.rules.notices import Notice
+
+_MEANING = (
+    'What is below "files" is sent from the checkout, and replaced and removed with it.\n'
+    'What is below "data" is never sent. What tasks write stays in either case.'
+)
+_NAMES_MAX = 10
+
+
+def warn_of_unowned(application: Application, entries: Sequence[Entry]) -> None:
+    """Adds the proposal to what needs attention, as lines to paste."""
+    if not entries:
+        return
+    source = _file_for(application, entries)
+    content = parse(source.text, source.name).content
+    place = f"in place of the top-level {EXTENSION} of" if EXTENSION in content else "at the end of"
+    paths = listed([entry.path for entry in entries[:_NAMES_MAX]], len(entries))
+    notice = Notice(
+        f"The Compose file does not say who owns {paths}",
+        f"{_MEANING}\nCheck these lines, and put them {place} {source.name}:",
+        snippet=as_yaml(extended(content, as_lists(entries))),
+    )
+    attention.add([notice])
+
+
+def ask_for_owners(application: Application, proposed: Sequence[Entry]) -> None:
+    """Lets the user at a terminal correct the proposal, and offers to add it to the file.
+
+    The application gets the answers in either case. Raises click.Abort.
+    """
+    click.echo(f"\nNeither git nor the Compose file says who owns these mounted paths.\n{_MEANING}", err=True)
+    _show(proposed)
+    entries = list(proposed)
+    if not click.confirm("Is that right?", default=True, err=True):
+        entries = [_ask(entry) for entry in proposed]
+        _show(entries)
+    name = _file_for(application, entries).name
+    is_wanted = click.confirm(one_line(f"Add these lines to {name}?"), default=True, err=True)
+    if not (is_wanted and _write(Path(name), entries)):
+        warn_of_unowned(application, entries)
+    lists = cast("dict[str, Any]", application.project.content).setdefault(EXTENSION, {})
+    for entry in entries:
+        lists[entry.owner.value] = [*lists.get(entry.owner.value, ()), entry.text]
+
+
+def _show(entries: Sequence[Entry]) -> None:
+    click.echo("\n".join(["", *map(one_line, as_yaml(as_lists(entries)).split("\n")), ""]), err=True)
+
+
+def _ask(entry: Entry) -> Entry:
+    keys = click.Choice([owner.value for owner in Owner])
+    answer = click.prompt(one_line(entry.path), type=keys, default=entry.owner.value, err=True)
+    return entry._replace(owner=Owner(answer))
+
+
+def _write(file: Path, entries: Sequence[Entry]) -> bool:
+    """Returns False, and says why, if the file stays as it was."""
+    try:
+        data = amended(file.read_bytes(), as_lists(entries))
+        if data is not None:
+            # In place, so that links, owner and mode stay. It only grows.
+            with file.open("r+b") as stream:
+                stream.write(data)
+            return True
+        reason = "the lines do not fit in without other changes"
+    except OSError as error:
+        reason = error.strerror or str(error)
+    click.echo(one_line(f"Cannot change {file}: {reason}"), err=True)
+    return False
+
+
+def _file_for(application: Application, entries: Sequence[Entry]) -> Source:
+    """The last file that is needed for the mounts: an entry without its mount would be refused."""
+    sources = application.origin.sources
+    mounts = (re.compile(rf"{re.escape(entry.mount)}/?[:,}}\s\"']") for entry in entries)
+    firsts = (next((n for n, each in enumerate(sources) if mount.search(each.text)), 0) for mount in mounts)
+    return sources[max(firsts)]

@@ -1,0 +1,110 @@
+"""Adds entries to the lists of a Compose file, and leaves every other byte of it as it is. Pure.
+
+A YAML library would write the whole file anew. So text is inserted where the parser has found the lists, and
+the result is read again.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import yaml
+
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.up.proposal import as_yaml, scalar
+from swarmlet.compose.yaml_loader import ComposeError, parse
+from swarmlet.util.textfile import decode, encoding_of
+
+Lists = Mapping[str, Sequence[str]]
+_LINE_END = re.compile(r"\r\n|\n|\r")
+
+
+def amended(data: bytes, lists: Lists) -> bytes | None:
+    """Returns the file with the entries in its top-level lists.
+
+    None if that would change anything else, as where a list is an alias.
+    """
+    mark, encoding = encoding_of(data)
+    try:
+        text = data[len(mark) :].decode(encoding)
+        for key, entries in lists.items():
+            text = _with_entries(text, key, entries)
+        result = mark + text.encode(encoding)
+        before, after = (parse(decode(each, ""), "").content for each in (data, result))
+    except (ComposeError, ValueError, yaml.YAMLError):
+        return None
+    return result if after == {**before, EXTENSION: extended(before, lists)} else None
+
+
+def extended(content: Mapping[str, Any], lists: Lists) -> dict[str, list[str]]:
+    """The top-level lists of a file's content, with these entries."""
+    present = content.get(EXTENSION) or {}
+    return {key: [*(present.get(key) or ()), *lists.get(key, ())] for key in {**present, **lists}}
+
+
+def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
+    root = next(yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader))
+    found = _find(root, EXTENSION)
+    if found is None:
+        if root.flow_style:
+            return _at_start(text, root, {EXTENSION: {key: entries}})
+        return _with_lines(text, root.end_mark.index, ["", *as_yaml({key: entries}).split("\n")])
+    section_key, section = found
+    found = _find(section, key)
+    if found is None:
+        if isinstance(section, yaml.MappingNode) and section.flow_style:
+            return _at_start(text, section, {key: entries})
+        indent = section.value[0][0].start_mark.column if section.value else section_key.start_mark.column + 2
+        lines = [f"{' ' * indent}{key}:", *_items(entries, indent + 2)]
+        return _with_lines(
+            text, _next_line(text, _end(section) if section.value else _end(section_key)), lines
+        )
+    list_key, items = found
+    if not isinstance(items, yaml.SequenceNode):
+        return _with_lines(
+            text, _next_line(text, _end(list_key)), _items(entries, list_key.start_mark.column + 2)
+        )
+    if items.flow_style:
+        at = _end(items.value[-1]) if items.value else text.index("[", items.start_mark.index) + 1
+        return (
+            text[:at] + ", " * bool(items.value) + json.dumps(entries, ensure_ascii=False)[1:-1] + text[at:]
+        )
+    line = _LINE_END.split(text[: items.value[-1].start_mark.index])[-1]
+    return _with_lines(text, _next_line(text, _end(items)), _items(entries, len(line) - len(line.lstrip())))
+
+
+def _find(node: yaml.Node, key: str) -> tuple[yaml.Node, yaml.Node] | None:
+    pairs = node.value if isinstance(node, yaml.MappingNode) else ()
+    return next((pair for pair in pairs if pair[0].value == key), None)
+
+
+def _end(node: yaml.Node) -> int:
+    """Where the node's last value ends. Its own end may lie after the comments of the next key."""
+    while isinstance(node, yaml.CollectionNode) and not node.flow_style:
+        node = node.value[-1][1] if isinstance(node, yaml.MappingNode) else node.value[-1]
+    return int(node.end_mark.index)
+
+
+def _next_line(text: str, index: int) -> int:
+    found = _LINE_END.search(text, index)
+    return found.end() if found else len(text)
+
+
+def _items(entries: Sequence[str], indent: int) -> list[str]:
+    return [f"{' ' * indent}- {scalar(entry)}" for entry in entries]
+
+
+def _with_lines(text: str, index: int, lines: Sequence[str]) -> str:
+    """Inserts the lines at the beginning of a line, or at the end of the text."""
+    end = next(iter(_LINE_END.findall(text)), "\n")
+    head = text[:index] if text[:index].endswith(("\n", "\r")) else text[:index] + end
+    return head + "".join(line + end for line in lines) + text[index:]
+
+
+def _at_start(text: str, mapping: yaml.Node, pair: Mapping[str, Any]) -> str:
+    """Inserts the pair into a mapping in braces."""
+    at = text.index("{", mapping.start_mark.index) + 1
+    return text[:at] + json.dumps(pair, ensure_ascii=False)[1:-1] + ", " * bool(mapping.value) + text[at:]

@@ -1,0 +1,165 @@
+"""What a deployment does with the files of one mount, and the words that tell its user."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.rules.notices import Notice
+from swarmlet.util.plurals import counted
+
+REMOVE_FLAG = "--remove-untracked"
+NAMES_MAX = 50
+_FEW = 10
+_HOW_TO_IMPORT = '"swarmlet compose import" brings the data from where Docker Compose ran'
+
+
+@dataclass
+class Changes:
+    """The paths are those of this computer. What is listed below `data` is in none of the sets."""
+
+    source: Path
+    shown: Callable[[Path], str]
+    """Writes a path as the Compose file does."""
+    is_new: bool = False
+    """Whether the swarm has nothing of the source yet."""
+    is_routine: bool = False
+    """Whether replacing a file is what every edit does: there is no git, and no task writes here."""
+    left_volume: str = ""
+    """The volume that tasks stop using, since the source is now listed plainly below `files`."""
+    untracked: set[Path] = field(default_factory=set)
+    """Sent, although git does not track them. A folder stands for all in it."""
+    unowned: set[Path] = field(default_factory=set)
+    """Those sent by a guess, of which the Compose file should speak."""
+    withheld: set[Path] = field(default_factory=set)
+    """Not sent, by a guess."""
+    secrets: set[Path] = field(default_factory=set)
+    unsent: set[Path] = field(default_factory=set)
+    """What the checkout has in a data volume."""
+    held_back: set[Path] = field(default_factory=set)
+    replaced: set[Path] = field(default_factory=set)
+    downgraded: set[Path] = field(default_factory=set)
+    """Replaced by older ones, since they are listed below `files`."""
+    kept: set[Path] = field(default_factory=set)
+    """Deployed, and not in this checkout."""
+    protected: set[Path] = field(default_factory=set)
+    """Those of `kept` that REMOVE_FLAG does not remove."""
+    removed: set[Path] = field(default_factory=set)
+
+    def describe(self) -> str:
+        """Continues the mount's line."""
+        parts = {
+            ", with what git does not track ({})": self.untracked,
+            ", replacing {}": self.replaced if self.is_routine else (),
+        }
+        return "".join(text.format(self._names(paths, _FEW)) for text, paths in parts.items() if paths)
+
+    def notices(self) -> Iterator[Notice]:
+        """Yields what is replaced or removed, and where tasks will not see what the checkout has."""
+        if self.left_volume:
+            shown = self.shown(self.source)
+            yield Notice(
+                f"{shown}: each task gets a copy in place of volume {self.left_volume}",
+                f"To keep the volume, and send the files into it, write {shown}/* below {EXTENSION}.files",
+            )
+        if self.removed:
+            count = counted(len(self.removed), "deployed file")
+            yield self._notice(
+                f"removing {count} that this checkout lacks", self.removed, is_destructive=True
+            )
+        undo = '"swarmlet compose rollback" undoes that'
+        if self.downgraded:
+            text = "replacing deployed files by OLDER ones"
+            yield self._notice(text, self.downgraded, undo, is_destructive=True)
+        if self.replaced and not self.is_routine:
+            remedy = f"{undo}. This is not said of what is listed {self._below('files', self.replaced)}"
+            yield self._notice("replacing files that git does not track", self.replaced, remedy, True)
+        if self.held_back:
+            yield self._notice(
+                "NOT sent, since the deployed files are newer", self.held_back, self._to_send()
+            )
+        if self.unsent:
+            remedy = (
+                f"If they belong to the project, list {self.shown(self.source)}/* below {EXTENSION}.files; "
+                f"if not, list {self.shown(self.source)} below {EXTENSION}.data"
+            )
+            text = "NOT sent, since the folder is a data volume"
+            yield self._notice(text, self.unsent, remedy + self._to_import())
+        if self.withheld:
+            remedy = (
+                f"If it belongs to the project, add it to git, or list it "
+                f"{self._below('files', self.withheld)}; if not, below {EXTENSION}.data"
+            )
+            text = "NOT sent, since it looks like this computer's data"
+            yield self._notice(text, self.withheld, remedy + self._to_import())
+        if self.secrets:
+            remedy = f"If no task needs them at that path, list them {self._below('data', self.secrets)}"
+            yield self._notice("NOT sent, since they are secrets", self.secrets, remedy)
+        if self.kept:
+            count = counted(len(self.kept), "deployed file")
+            yield self._notice(f"keeping {count} that this checkout lacks", self.kept, self._to_remove())
+
+    def _notice(
+        self, text: str, paths: Collection[Path], remedy: str = "", is_destructive: bool = False
+    ) -> Notice:
+        return Notice(f"{self.shown(self.source)}: {text}: {self._names(paths)}", remedy, is_destructive)
+
+    def _names(self, paths: Collection[Path], count_max: int = NAMES_MAX) -> str:
+        return short_names(self.source, paths, count_max)
+
+    def _below(self, key: str, paths: Collection[Path]) -> str:
+        return f"below {EXTENSION}.{key}, as in {pattern_for(min(paths), self.shown)}"
+
+    def _to_send(self) -> str:
+        names = [os.path.relpath(path) for path in sorted(self.held_back)]
+        links = ["-h"] if any(path.is_symlink() for path in self.held_back - {self.source}) else []
+        touch = f"run `{shlex.join(['touch', *links, *names])}`" if len(names) <= _FEW else "touch them"
+        return (
+            f'"swarmlet compose cp" fetches the deployed ones. To send yours, {touch} and deploy again, '
+            f"or list them {self._below('files', self.held_back)}"
+        )
+
+    def _to_import(self) -> str:
+        return f". {_HOW_TO_IMPORT}" if self.is_new else ""
+
+    def _to_remove(self) -> str:
+        stay = f"If they are to stay, list them below {EXTENSION}.data"
+        if self.held_back or self.kept == self.protected:
+            return stay
+        return (
+            f"{REMOVE_FLAG} removes them{', except what looks like data' if self.protected else ''}. {stay}"
+        )
+
+
+def pattern_for(path: Path, shown: Callable[[Path], str]) -> str:
+    """The pattern for a file, or for all in a folder. It is the same in a checkout that lacks the path."""
+    return shown(path) + ("/*" if _is_folder(path) else "*")
+
+
+def short_names(source: Path, paths: Collection[Path], count_max: int = NAMES_MAX) -> str:
+    """Lists the paths within `source`. Of too many, the folders with the most stand for theirs."""
+    names = {path: "/" * _is_folder(path) for path in paths}
+    while len(names) > count_max:
+        folders = Counter(each for path in names for each in path.parents if source in each.parents)
+        fullest = max(folders, key=lambda each: (folders[each], len(each.parts), each), default=None)
+        if fullest is None or folders[fullest] == 1:
+            break
+        names = {path: end for path, end in names.items() if fullest not in path.parents} | {fullest: "/"}
+    texts = sorted(
+        f"{path.name if path == source else path.relative_to(source)}{end}" for path, end in names.items()
+    )
+    return listed(texts[:count_max], len(texts))
+
+
+def listed(names: Sequence[str], count: int) -> str:
+    """The first names of `count`, and how many more there are."""
+    return ", ".join(names) + (f" and {count - len(names)} more" if count > len(names) else "")
+
+
+def _is_folder(path: Path) -> bool:
+    return os.path.isdir(path) and not path.is_symlink()  # noqa: PTH112 - it may be unreadable

@@ -1,0 +1,135 @@
+"""Reads who owns mounted paths, as the lists `files` and `data` of the Compose file say it.
+
+A plain path in a list gets a mount of its own: a copy for each task, or a volume. A pattern, which has a `*`,
+changes no mount. It decides about the files that git does not track, and that no task has written.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Set
+from enum import Enum
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from swarmlet.compose.project import absolute
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.up.kinds import Kind
+from swarmlet.compose.up.reader import Application
+
+WILDCARD = "*"
+
+
+class Owner(Enum):
+    """The values are the keys of the lists."""
+
+    PROJECT = "files"
+    SERVER = "data"
+
+
+class Owners:
+    """Records errors."""
+
+    def __init__(self, application: Application, mounted: Set[Path]) -> None:
+        self._mounted = mounted
+        self._entries: dict[Path, Owner] = {}
+        self.chosen: dict[Path, Kind] = {}
+        """The plain paths."""
+        for keys, owner, text, path in _read_lists(application):
+            if problem := self._add(path, owner):
+                application.project.refuse(keys, f"{EXTENSION}.{owner.value} lists {text}, which {problem}")
+
+    def of(self, source: Path, path: Path) -> Owner | None:
+        """Returns the owner of a file in the mounted `source`; None if no entry says."""
+        entry = self.entry_for(source, path)
+        return entry and self._entries[entry]
+
+    def entry_for(self, source: Path, path: Path) -> Path | None:
+        """Returns the longest entry that covers the file."""
+        copied = (each for each, kind in self.chosen.items() if kind is Kind.FILES)
+        around = [each for each in copied if path.is_relative_to(each)]
+        matching = [each for each in self._patterns(source) if matches(each, path)]
+        return max([*around, *matching], key=lambda each: len(str(each)), default=None)
+
+    def is_data_volume(self, path: Path) -> bool:
+        """Whether the path, or a folder around it, is listed plainly below `data`."""
+        return any(self.chosen.get(each) is Kind.DATA for each in (path, *path.parents))
+
+    def has_pattern_in(self, source: Path, folder: Path, owner: Owner) -> bool:
+        """Whether a pattern of that owner is about files in the folder, which lies in `source`."""
+        inner = (each for each in self._patterns(source) if len(each.parts) > len(folder.parts))
+        return any(self._entries[each] is owner and _begins_alike(each, folder) for each in inner)
+
+    def has_own_pattern(self, source: Path, owner: Owner) -> bool:
+        """Whether a pattern of that owner lies in the mounted folder, and in no mount inside it."""
+        inner = {each for each in (*self._mounted, *self.chosen) if source in each.parents}
+        own = (each for each in self._patterns(source) if inner.isdisjoint(each.parents))
+        return any(self._entries[each] is owner for each in own)
+
+    def _patterns(self, source: Path) -> Iterator[Path]:
+        """Yields those that count for the source. So `./*` says nothing about a mount of `./db`."""
+        for entry in self._entries.keys() - self.chosen.keys():
+            if entry.parts[: len(source.parts)] == source.parts or _is_for_file(entry, source):
+                yield entry
+
+    def _add(self, path: Path, owner: Owner) -> str:
+        """Returns what is wrong with the entry, if anything."""
+        is_pattern = path not in self._mounted and WILDCARD in str(path)
+        is_mounted = not self._mounted.isdisjoint({path, *path.parents})
+        if is_pattern and owner is Owner.PROJECT:
+            is_mounted = is_mounted or any(_is_for_file(path, each) for each in self._mounted)
+        if not is_mounted:
+            return "no service mounts: give a path of the project"
+        if self._entries.setdefault(path, owner) is not owner:
+            return f"is listed below {self._entries[path].value} too"
+        if not is_pattern:
+            self.chosen[path] = Kind(owner.value)
+            if owner is Owner.SERVER and _is_file(path):
+                advice = "" if path in self._mounted else f". To keep it from being sent, add a {WILDCARD}"
+                return f"is a file: only a folder can be a volume{advice}"
+        return ""
+
+
+def matches(pattern: Path, path: Path) -> bool:
+    """Whether the pattern covers the file. `*` is any part of one name, and a final `/*` all in a folder."""
+    depth, pattern_depth = len(path.parts), len(pattern.parts)
+    is_deep_enough = depth >= pattern_depth if pattern.name == WILDCARD else depth == pattern_depth
+    return is_deep_enough and _begins_alike(pattern, path)
+
+
+def _begins_alike(pattern: Path, path: Path) -> bool:
+    return all(
+        _expression(each).fullmatch(name) for each, name in zip(pattern.parts, path.parts, strict=False)
+    )
+
+
+@cache
+def _expression(name: str) -> re.Pattern[str]:
+    return re.compile(".*".join(map(re.escape, name.split(WILDCARD))), re.DOTALL)
+
+
+def _is_for_file(pattern: Path, source: Path) -> bool:
+    """Whether the source is a single file, which the pattern covers."""
+    return matches(pattern, source) and _is_file(source)
+
+
+def _is_file(path: Path) -> bool:
+    try:
+        return path.is_file()
+    except OSError:
+        return False
+
+
+def _read_lists(application: Application) -> Iterator[tuple[tuple[str, ...], Owner, str, Path]]:
+    """Yields each entry with its place in the files, its owner, its text and its path."""
+    project, origin = application.project, application.origin
+    home = origin.variables.get("HOME", "~")
+    services = {**project.section("services"), **application.inactive}
+    lists: dict[tuple[str, ...], Any] = {(): project.section(EXTENSION)}
+    lists |= {("services", name): each.get(EXTENSION, {}) for name, each in services.items()}
+    for place, extension in lists.items():
+        for owner in Owner:
+            for text in extension.get(owner.value, ()):
+                path = Path(absolute(origin.directory, home + text[1:] if text.startswith("~") else text))
+                yield (*place, EXTENSION, owner.value), owner, text, path

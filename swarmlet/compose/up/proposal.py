@@ -1,0 +1,133 @@
+"""Proposes entries of `files` and `data` for the mounted paths whose owner nobody has named.
+
+They say what the guesses do, so that adding them replaces no task. The exception is a data volume for which
+the checkout has files that look like the project's: there the entry has those sent.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.up import folders
+from swarmlet.compose.up.changes import Changes, pattern_for
+from swarmlet.compose.up.kinds import Kind
+from swarmlet.compose.up.owners import WILDCARD, Owner, matches
+from swarmlet.compose.up.sources import Sources
+
+_SIBLINGS_MAX = 10
+"""More entries in one folder are replaced by one for the folder."""
+
+
+class Entry(NamedTuple):
+    pattern: str
+    owner: Owner
+    mount: str
+    """The source that it lies in, as the Compose file has it."""
+    is_volume: bool = False
+    """Whether it is about all of a data volume, which is listed by its plain path."""
+
+    @property
+    def text(self) -> str:
+        is_plain = self.is_volume and self.owner is Owner.SERVER
+        return self.pattern.removesuffix(f"/{WILDCARD}") if is_plain else self.pattern
+
+    @property
+    def path(self) -> str:
+        return self.pattern.removesuffix(WILDCARD).removesuffix("/")
+
+
+def propose(sources: Sources, every: Iterable[Changes]) -> list[Entry]:
+    """Returns the entries for the mounts with these changes."""
+    found: dict[str, Entry] = {}
+    for changes in every:
+        is_volume = sources.kinds[changes.source] is Kind.DATA
+        for entry in _for_volume(sources, changes) if is_volume else _for_folder(sources, changes):
+            # One service may only read a folder to which another writes.
+            if entry.pattern not in found or entry.owner is Owner.SERVER:
+                found[entry.pattern] = entry
+    return [found[pattern] for pattern in sorted(found)]
+
+
+def as_lists(entries: Iterable[Entry]) -> dict[str, list[str]]:
+    """The entries by their key, as they are written in a file, where `$` begins a variable."""
+    lists: dict[str, list[str]] = {}
+    for entry in sorted(entries, key=lambda entry: entry.owner is Owner.SERVER):
+        lists.setdefault(entry.owner.value, []).append(entry.text.replace("$", "$$"))
+    return lists
+
+
+def as_yaml(lists: Mapping[str, Sequence[str]]) -> str:
+    """The section with these lists, for the top level of a Compose file."""
+    lines = [f"{EXTENSION}:"]
+    for key, texts in lists.items():
+        lines += [f"  {key}:", *(f"    - {scalar(text)}" for text in texts)]
+    return "\n".join(lines)
+
+
+def scalar(text: str) -> str:
+    """The path as a YAML value."""
+    is_plain = re.fullmatch(r"(\.\.?|~)/[\w./*+@$-]*", text)
+    return text if is_plain else json.dumps(text, ensure_ascii=False)
+
+
+def unsent_in_volume(sources: Sources, source: Path) -> Changes:
+    """Finds what the checkout has in a data volume, unless the Compose file says that it is data."""
+    changes = sources.new_changes(source)
+    if sources.owners.is_data_volume(source):
+        return changes
+    # What has a mount of its own is sent, or is named there.
+    inner = {path for path in sources.kinds if source in path.parents}
+    is_all_listed = sources.owners.of(source, source / WILDCARD) is Owner.SERVER
+    try:
+        children = list(source.iterdir()) if source.exists() and not is_all_listed else []
+    except OSError:
+        children = [source]
+    changes.unsent = {path for path in children if path not in inner and folders.has_files(path, inner)}
+    return changes
+
+
+def _for_volume(sources: Sources, changes: Changes) -> Iterator[Entry]:
+    source = changes.source
+    if sources.owners.is_data_volume(source) or sources.owners.of(source, source / WILDCARD) is Owner.SERVER:
+        return
+    entry = Entry(f"{sources.shown(source)}/{WILDCARD}", Owner.SERVER, sources.shown(source), is_volume=True)
+    with suppress(OSError):
+        if changes.unsent and not sources.is_local_data(source):
+            # With either pattern, what git tracks is sent.
+            owner = Owner.SERVER if sources.is_named_as_data(source) else Owner.PROJECT
+            entry = entry._replace(owner=owner, is_volume=False)
+    yield entry
+
+
+def _for_folder(sources: Sources, changes: Changes) -> Iterator[Entry]:
+    source = changes.source
+    data = changes.withheld | changes.secrets
+    is_untracked = changes.unowned and not sources.tracked_files(source)
+    files = {source} if is_untracked else _fewer(changes.unowned - data)
+    for owner, paths in ((Owner.PROJECT, files), (Owner.SERVER, data)):
+        patterns = {path: pattern_for(path, str) for path in paths}
+        for path in paths:
+            # The pattern of a database also covers its logs.
+            others = (
+                Path(patterns[each]) for each in paths if each != path and path.name.startswith(each.name)
+            )
+            if path.is_dir() or not any(matches(pattern, path) for pattern in others):
+                yield Entry(_printable(pattern_for(path, sources.shown)), owner, sources.shown(source))
+
+
+def _fewer(paths: set[Path]) -> set[Path]:
+    crowded = {
+        each for each, count in Counter(path.parent for path in paths).items() if count > _SIBLINGS_MAX
+    }
+    return {path for path in paths | crowded if crowded.isdisjoint(path.parents)}
+
+
+def _printable(pattern: str) -> str:
+    return "".join(each if each.isprintable() else WILDCARD for each in pattern)

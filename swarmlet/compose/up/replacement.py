@@ -1,0 +1,52 @@
+"""Decides whether this checkout's version of an untracked file replaces the deployed one.
+
+Git cannot order the two, so their times of modification do. That of the deployed one was recorded when its
+content was first sent. So it does not matter who has deployed other files since, or when.
+
+Times can err both ways. A fresh copy of old content counts as newer, so every replacement is named. An
+earlier version that is unpacked on purpose counts as older, so `touch` and `files` override the rule.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from swarmlet.compose.up.archive import Member
+from swarmlet.compose.up.changes import Changes
+
+_JUST_NOW_NS = 600 * 10**9
+
+
+def choose(
+    path: Path, local: Member, deployed: Member | None, changes: Changes, *, stored_ns: int, is_listed: bool
+) -> Member:
+    """Returns the version to send, with its time, and notes it in `changes`. Raises OSError.
+
+    `stored_ns` is when the swarm got the deployed version. `is_listed` says that it is below `files`.
+    """
+    found = path.stat() if path == changes.source else path.lstat()
+    dated = local._replace(modified_ns=min(found.st_mtime_ns, time.time_ns()))
+    if deployed is None or deployed.is_folder:
+        return dated
+    if (local.type, local.data) == (deployed.type, deployed.data):
+        return local._replace(modified_ns=deployed.modified_ns or dated.modified_ns)
+    if deployed.modified_ns:
+        is_older = _is_before(found.st_mtime_ns, deployed.modified_ns)
+    else:
+        # Earlier releases recorded no time. Then a file is older if it has lain here untouched since before.
+        is_older = _is_before(max(found.st_mtime_ns, found.st_ctime_ns), stored_ns)
+    if is_older and not is_listed:
+        changes.held_back.add(path)
+        return deployed._replace(git=local.git)
+    if is_older:
+        changes.downgraded.add(path)
+    elif not is_listed:
+        changes.replaced.add(path)
+    return dated
+
+
+def _is_before(local_ns: int, deployed_ns: int) -> bool:
+    """Compares times of two computers. If the other's clock is ahead, a fresh edit must still count."""
+    now_ns = time.time_ns()
+    return local_ns < (deployed_ns if deployed_ns <= now_ns else now_ns - _JUST_NOW_NS)
