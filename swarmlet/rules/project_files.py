@@ -42,6 +42,8 @@ BYTECODE: Final = "__pycache__"
 """Python makes it again from the files beside it, so it is never data."""
 RECORD: Final = ".swarmlet-files"
 """In the volume of a folder: the FolderRecord that says which of its entries are the project's."""
+FINGERPRINT_LENGTH: Final = 48
+"""In the record, an entry's version is its fingerprint, followed by its octal mode."""
 FOLDER_LABEL: Final = "io.swarmlet.folder"
 """On the volume of a folder that gets the project's files."""
 FILE_LABEL: Final = "io.swarmlet.folder.file"
@@ -59,6 +61,16 @@ COPIES_LABEL: Final = "io.swarmlet.folder.copies"
 def path_key(path: str) -> str:
     """The digest that stands for a path in a folder's record. The path begins with a slash."""
     return hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
+
+
+def fingerprint(path: str, digest: str = "") -> str:
+    """What stands for a path and its content in a folder's record. A folder has no digest."""
+    return (path_key(path) + digest)[:FINGERPRINT_LENGTH].ljust(FINGERPRINT_LENGTH, "/")
+
+
+def link_digest(target: bytes) -> str:
+    """Another function than that of files, so that a link never equals a file."""
+    return hashlib.sha512(target).hexdigest()
 
 
 def is_project_file(file: pb.FileTarget) -> bool:

@@ -25,7 +25,16 @@ from typing import BinaryIO, NamedTuple
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, RECORD, UNPACKED_BYTES_MAX, path_key
+from swarmlet.rules.project_files import (
+    BYTECODE,
+    FINGERPRINT_LENGTH,
+    PLACEHOLDERS,
+    RECORD,
+    UNPACKED_BYTES_MAX,
+    fingerprint,
+    link_digest,
+    path_key,
+)
 
 CONFLICTS_MAX = 50
 KEPT_NAMES_MAX = 5
@@ -34,7 +43,7 @@ _RECORD_BYTES_MAX = 8 << 20
 _CLOCK_TICK_NS = 10**9
 _NAME_BYTES_MAX = 230
 """Leaves room for a suffix."""
-_KEY, _FINGERPRINT = slice(16), slice(48)
+_KEY, _FINGERPRINT = slice(16), slice(FINGERPRINT_LENGTH)
 """An entry's version is the digest of its path, that of its content, and its mode."""
 
 
@@ -280,7 +289,7 @@ class _Overlay:
     def _merge_entry(self, parent: int, name: str, path: str, new: _Entry | None, *, has_log: bool) -> None:
         found, last = _fingerprint(parent, name, path), self._laid.get(path_key(path), "")
         is_own, wants_folder = found in self._own and not has_log, new is not None and stat.S_ISDIR(new.mode)
-        is_folder = found == _folder_fingerprint(path)
+        is_folder = found == fingerprint(path)
         if is_folder and not wants_folder:
             with _opened(name, parent=parent) as folder:
                 self.merge(folder, path)
@@ -300,6 +309,8 @@ class _Overlay:
             os.unlink(name, dir_fd=parent)
             found = ""
         if new is None:
+            return
+        if wants_folder and not found and self._stays_removed(path, new):
             return
         if wants_folder and (is_folder or not found):
             with suppress(FileExistsError):
@@ -323,6 +334,23 @@ class _Overlay:
         elif found:
             self._give(parent, name, is_new=False)
         self.record.laid.append(new.version)
+
+    def _stays_removed(self, path: str, folder: _Entry) -> bool:
+        """Whether a task has removed the folder, and nothing in it has changed since. If so, records it.
+
+        As with `git pull`, an empty folder is not made again: that of an installer may be all that counts.
+        """
+        entries = {path: folder}
+        for parent in (each for each in self._project if each.startswith(f"{path}/")):
+            entries |= {parent + name: entry for name, entry in self._project[parent].items()}
+        files = [p for p, entry in entries.items() if not stat.S_ISDIR(entry.mode)]
+        # A folder without files of its own is there because a program or a mount needs it.
+        if all(PurePosixPath(each).name in PLACEHOLDERS for each in files):
+            return False
+        if any(e.version in self.changed or path_key(p) in self._mount_points for p, e in entries.items()):
+            return False
+        self.record.laid.extend(entry.version for entry in entries.values())
+        return True
 
     def _is_removed(self, found: str, path: str) -> bool:
         return not found
@@ -362,7 +390,7 @@ class _FileOverlay(_Overlay):
 
     def _is_removed(self, found: str, path: str) -> bool:
         """A task cannot remove a mounted file, so it empties it to get the project's version."""
-        return found in ("", (path_key(path) + hashlib.sha256().hexdigest())[_FINGERPRINT])
+        return found in ("", fingerprint(path, hashlib.sha256().hexdigest()))
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
         _replace_mounted(staged, parent, name)
@@ -425,13 +453,13 @@ def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> 
     for name in os.listdir(origin):
         below = f"{path}/{name}"
         found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
-        if found == moved == _folder_fingerprint(below):
+        if found == moved == fingerprint(below):
             with _opened(name, parent=origin) as source, _opened(name, parent=target) as destination:
                 is_whole &= _move_entries(source, destination, below, own)
-        elif not found or (found in own and _folder_fingerprint(below) not in (found, moved)):
+        elif not found or (found in own and fingerprint(below) not in (found, moved)):
             os.rename(name, name, src_dir_fd=origin, dst_dir_fd=target)
         else:
-            is_whole &= found == moved and len(found) == _FINGERPRINT.stop
+            is_whole &= found == moved and len(found) == FINGERPRINT_LENGTH
     return is_whole
 
 
@@ -440,11 +468,11 @@ def _move_rest(origin: int, target: int, path: str) -> None:
     for name in os.listdir(origin):
         below = f"{path}/{name}"
         found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
-        if found == moved == _folder_fingerprint(below):
+        if found == moved == fingerprint(below):
             with _opened(name, parent=origin) as source, _opened(name, parent=target) as destination:
                 _move_rest(source, destination, below)
             os.rmdir(name, dir_fd=origin)
-        elif found == moved and len(found) == _FINGERPRINT.stop:
+        elif found == moved and len(found) == FINGERPRINT_LENGTH:
             os.unlink(name, dir_fd=origin)
         else:
             other = os.fsencode(name)[:_NAME_BYTES_MAX] + f".conflict-{os.urandom(4).hex()}".encode()
@@ -466,26 +494,20 @@ def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat
                     yield folder, entry.name, f"{path}/{entry.name}", found
 
 
-def _folder_fingerprint(path: str) -> str:
-    return path_key(path).ljust(_FINGERPRINT.stop, "/")
-
-
 def _fingerprint(parent: int | None, name: str, path: str) -> str:
     """Identifies the entry's path, type and content. Empty if it is missing; short if no project has it."""
     try:
         mode = os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode
         if stat.S_ISDIR(mode):
-            return _folder_fingerprint(path)
+            return fingerprint(path)
         if stat.S_ISLNK(mode):
-            digest = hashlib.sha512(os.fsencode(os.readlink(name, dir_fd=parent)))
-        else:
-            with _regular_file(parent, name, UNPACKED_BYTES_MAX) as file:
-                if file is None:
-                    return "other"
-                digest = hashlib.file_digest(file, "sha256")  # type: ignore[arg-type]
+            return fingerprint(path, link_digest(os.fsencode(os.readlink(name, dir_fd=parent))))
+        with _regular_file(parent, name, UNPACKED_BYTES_MAX) as file:
+            if file is None:
+                return "other"
+            return fingerprint(path, hashlib.file_digest(file, "sha256").hexdigest())  # type: ignore[arg-type]
     except FileNotFoundError:
         return ""
-    return (path_key(path) + digest.hexdigest())[_FINGERPRINT]
 
 
 def _read_record(root: int) -> pb.FolderRecord:

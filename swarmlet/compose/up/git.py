@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 import subprocess
+import tempfile
 import unicodedata
 from collections.abc import Mapping
 from contextlib import suppress
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+SUBMODULE_MODE = "160000"
 _DROPPED_VARIABLES = (
     *("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"),
     *("GIT_CEILING_DIRECTORIES", "GIT_LITERAL_PATHSPECS"),
@@ -66,6 +68,24 @@ def committed_blobs(folder: Path) -> dict[Path, set[str]]:
     for change, name in zip(words[::2], words[1::2], strict=False):
         blobs.setdefault(folder / name, set()).update(change.split()[2:4])
     return blobs
+
+
+def dropped_files(folder: Path, history: Mapping[Path, set[str]]) -> set[Path]:
+    """Returns those files of `committed_blobs` that git no longer tracks or ignores. Raises GitFailed."""
+    tracked = {folder / name for name in _git(folder, "ls-files", "-z")}
+    gone = {path for path in history.keys() - tracked if not os.path.lexists(path)}
+    names = b"\0".join(os.fsencode(path.relative_to(folder)) for path in gone)
+    ignored = _git(folder, "check-ignore", "-z", "--stdin", stdin=names) if gone else ()
+    return gone - {folder / name for name in ignored}
+
+
+def parse_index(data: bytes) -> dict[str, tuple[str, str]]:
+    """Returns the mode and the id of each entry in another computer's index file. Raises GitFailed."""
+    with tempfile.TemporaryDirectory() as name:
+        _git(Path(name), "init", "--quiet")
+        Path(name, ".git/index").write_bytes(data)
+        lines = [line.partition("\t") for line in _git(Path(name), "ls-files", "-z", "--stage")]
+    return {path: (details.split()[0], details.split()[1]) for details, _, path in lines}
 
 
 def find_checkout(folder: Path, project: Path) -> Checkout | None:
@@ -135,7 +155,7 @@ def read_index(repository: Path) -> list[IndexEntry]:
     for line in _git(repository, "ls-files", "-z", "-t", "--stage"):
         details, _, name = line.partition("\t")
         tag, mode, object_id, _ = details.split()
-        entries[name] = IndexEntry(repository / name, object_id if mode == "160000" else "", tag == "S")
+        entries[name] = IndexEntry(repository / name, object_id if mode == SUBMODULE_MODE else "", tag == "S")
     return [*entries.values()]
 
 

@@ -83,6 +83,18 @@ def test_a_task_s_link_leads_neither_a_mount_point_nor_a_take_over_out_of_the_vo
     assert sorted(path.name for path in (tmp_path / "host").rglob("*")) == ["b", "file"]
 
 
+def test_a_folder_that_a_task_has_removed_comes_back_only_with_a_change_in_it(volume):
+    files = {"install/a/run": "1", "cache/.gitkeep": "", "theme": "1"}
+    volume.lay(files)
+    for name in ("install", "cache"):
+        shutil.rmtree(volume.data / name)
+
+    volume.lay({**files, "theme": "2"})
+    assert sorted(path.name for path in volume.data.iterdir()) == [RECORD, "cache", "theme"]
+    volume.lay({**files, "install/new": ""})
+    assert [path.name for path in (volume.data / "install").iterdir()] == ["new"]
+
+
 def test_an_update_and_its_rollback_change_only_the_project_s_files(volume):
     volume.lay(FIRST)
     assert not volume.report().is_written

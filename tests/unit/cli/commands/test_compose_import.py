@@ -1,8 +1,10 @@
 """`compose import` without engines: what it takes from an archive, what it finds, and where it puts it."""
 
 import io
+import shutil
 import subprocess
 import tarfile
+from contextlib import nullcontext
 from pathlib import PurePosixPath
 
 import pytest
@@ -15,8 +17,9 @@ from swarmlet.cli.commands.compose.importing.placement import Swarm
 from swarmlet.cli.errors import CliError
 from swarmlet.rules.project_files import RECORD
 from swarmlet.runtime import folder_files
+from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node, a_service
-from tests.unit.compose.up.projects import translated, write
+from tests.unit.compose.up.projects import commit, git, translated, write
 
 ANONYMOUS = "a" * 64
 
@@ -61,9 +64,18 @@ def a_container(service, *mounts, state="exited", project="shop"):
 class Server:
     """Every path is a folder with content, unless its name has a dot."""
 
-    def __init__(self, containers=(), volumes=()):
+    def __init__(self, containers=(), volumes=(), checkout=None, options=None):
+        """`checkout` is the folder of this computer that stands for /opt/shop."""
+        volume = {"Labels": {"com.docker.compose.project": "shop"}, "Options": options}
         self.containers = lambda: list(containers)
-        self.volumes = lambda: {name: {"Labels": {"com.docker.compose.project": "shop"}} for name in volumes}
+        self.volumes = lambda: dict.fromkeys(volumes, volume)
+        self.checkout = checkout
+
+    def read_file(self, path):
+        if self.checkout is None or not path.startswith("/opt/shop/"):
+            return None
+        file = self.checkout / path.removeprefix("/opt/shop/")
+        return file.read_bytes() if file.is_file() else None
 
     def first_entries(self, source):
         entries = {"": "file"} if "." in source else {"./": "", "file": ""}
@@ -71,8 +83,8 @@ class Server:
             return archive.getmembers()
 
 
-def discovered(folder, keys, server, files=None, directory=""):
-    text = f"services: {{web: {{image: web, {keys}}}}}\nvolumes: {{data: {{}}}}"
+def discovered(folder, keys, server, files=None, directory="", volume="{}"):
+    text = f"services: {{web: {{image: web, {keys}}}}}\nvolumes: {{data: {volume}}}"
     found = Discovery(server, translated(folder, text, files), "shop", directory)
     found.search(())
     return found
@@ -124,11 +136,111 @@ def test_a_folder_brings_what_no_commit_has_and_then_takes_the_project_s_files(t
     folder = folder_files.Folder(volume)
     folder.lay(project / "site", ())
 
-    assert contents.changed == ["flows"]
+    assert (contents.changed, contents.dropped) == (["flows"], ["once"])
     files = {path.name: path.read_text() for path in volume.iterdir() if path.name != RECORD}
-    assert files == {"index": "2", "flows": "saved", "once": "upload"}
+    assert files == {"index": "2", "flows": "saved"}
     assert volume.stat().st_mode & 0o777 == 0o750
     assert folder.report("site").is_written and not folder.report("site").conflicts
+
+
+def tree(folder):
+    """As `engine_archive` takes it."""
+    paths = sorted(path for path in folder.rglob("*") if path.name != RECORD and ".git" not in path.parts)
+    return {f"{p.relative_to(folder)}{'/' * p.is_dir()}": "" if p.is_dir() else p.read_text() for p in paths}
+
+
+@pytest.fixture
+def moved(tmp_path, monkeypatch):
+    """A checkout, and an older one on the server. Returns both, and what imports and deploys `site`."""
+    project, old, volume = tmp_path / "shop", tmp_path / "old", tmp_path / "volume/_data"
+    names = ["index", "install/a/run", "setup", "fixed", "old", "gone/a", "left/a", "edited"]
+    commit(project, {f"site/{name}": name for name in names})
+    git(tmp_path, "clone", project, old)
+    git(project, "rm", "site/old", "site/gone/a", "site/left/a", "site/edited")
+    commit(project, {"site/fixed": "2", "site/new": "new"})
+    shutil.rmtree(old / "site/install")
+    for name in ("setup", "fixed"):
+        (old / "site" / name).unlink()
+    write(old, {"site/left/upload": "upload"})
+    monkeypatch.setattr(folder_files, "_run", lambda *_: None)
+
+    def deploy():
+        server = Server([a_container("web", ("/opt/shop/site", "/site"))], checkout=old)
+        found = discovered(project, 'volumes: ["./site:/site"]', server)
+        archive, contents = repacked({"./": "", **tree(old / "site")}, found.items[0].files)
+        volume.mkdir(parents=True)
+        subprocess.run(["tar", "-xpC", volume], input=archive, check=True)
+        unpack(found.translation.stack.configs[0].data, tmp_path / "sent", None)
+        folder_files.Folder(volume).lay(tmp_path / "sent", ())
+        return tree(volume), contents
+
+    return project, old, deploy
+
+
+def test_an_imported_folder_is_what_git_pull_makes_of_it_on_the_old_server(moved):
+    _, old, deploy = moved
+
+    files, contents = deploy()
+
+    git(old, "pull")
+    assert files == tree(old / "site")
+    assert (contents.deleted, contents.added) == (["install/a/run", "setup"], ["fixed"])
+    assert contents.dropped == ["edited", "gone/a", "left/a", "old"]
+
+
+def test_a_dropped_file_is_brought_if_only_the_old_server_has_that_content(moved):
+    _, old, deploy = moved
+    write(old, {"site/edited": "by a task", "site/hotfix": "committed there"})
+    git(old, "add", "site/hotfix")
+
+    files, contents = deploy()
+
+    assert (files["edited"], files["hotfix"]) == ("by a task", "committed there")
+    assert contents.unknown == ["edited", "hotfix"]
+
+
+def test_without_git_on_the_old_server_all_that_it_lacks_is_named(moved):
+    _, old, deploy = moved
+    shutil.rmtree(old / ".git")
+
+    files, contents = deploy()
+
+    assert contents.added == ["fixed", "install/a/run", "new", "setup"]
+    assert "setup" in files and "old" not in files
+
+
+def test_a_subfolder_with_a_volume_is_copied_once_but_for_its_hard_links(tmp_path):
+    server = Server([a_container("web", ("/opt/shop/data", "/data"), ("/opt/shop/data/in", "/in"))])
+    items = discovered(tmp_path, 'volumes: ["./data:/data", "./data/in:/in:ro"]', server).items
+    old = engine_archive({"./": "", "in/": "", "in/film": "film", "out": "=in/film"})
+    contents = Contents()
+
+    def read_part(name):
+        return nullcontext(io.BytesIO(engine_archive({name: "film"})))
+
+    list(repack(io.BytesIO(old), None, contents, items[0].subfolders, read_part))
+
+    assert [item.source for item in items] == ["/opt/shop/data", "/opt/shop/data/in"]
+    assert (list(contents.digests), contents.size_bytes) == ([".", "out"], 4)
+
+
+def test_a_volume_that_is_a_bind_mount_is_brought_as_its_path(tmp_path):
+    options = {"type": "none", "o": "bind", "device": "/srv/db"}
+    container = a_container("web", ("shop_data", "/data"))
+    server = Server([container], ["shop_data"], options={**options, "device": "/mnt/old"})
+
+    found = discovered(tmp_path, 'volumes: ["data:/data"]', server, volume={"driver_opts": options})
+
+    (item,) = found.items
+    assert (item.source, item.name, item.volumes, found.omissions) == (
+        "/mnt/old",
+        "/srv/db",
+        ["shop_data"],
+        [],
+    )
+    assert list(writers([container], "shop", item)) == [container]
+    (placed,) = a_swarm(claimed("shop_data", "c", "shop_web")).place([item], None)
+    assert (placed.hostname, placed.has_data) == ("c", True)
 
 
 def test_the_old_container_says_where_the_data_really_was(tmp_path):

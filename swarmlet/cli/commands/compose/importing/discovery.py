@@ -7,20 +7,29 @@ there are none, and Compose's own rules for names apply.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global
-from swarmlet.cli.commands.compose.importing.archive import ProjectFiles, project_files
+from swarmlet.cli.commands.compose.importing.archive import ProjectFiles, project_files, subfolders
 from swarmlet.cli.commands.compose.importing.old_server import OldServer
+from swarmlet.cli.commands.compose.importing.tracking import Tracking
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.migration.engine import Json
+from swarmlet.compose.up.nesting import shown
 from swarmlet.compose.up.translation import Translation
 from swarmlet.rules.project_files import FILE_LABEL, archive_targets, is_folder
 from swarmlet.rules.storage import Storage, is_data_path
-from swarmlet.rules.volumes import ANONYMOUS, describe_claimed, inherits_unnamed, is_path, local_mounts
+from swarmlet.rules.volumes import (
+    ANONYMOUS,
+    describe_claimed,
+    inherits_unnamed,
+    is_local,
+    is_path,
+    local_mounts,
+)
 from swarmlet.store.volumes import ignores_claims
 
 _PROJECT_LABEL = "com.docker.compose.project"
@@ -46,6 +55,14 @@ class Item:
     """Of a folder into which `up` also puts the project's files."""
     owner: pb.UnnamedVolume | None = None
     """Of an anonymous volume."""
+    subfolders: set[PurePosixPath] = field(default_factory=set)
+    """Those of a data folder that are items of their own."""
+    volumes: list[str] = field(default_factory=list)
+    """Of a path: the volumes that stand for it by their `driver_opts`."""
+    old_volumes: list[str] = field(default_factory=list)
+    """The old server's volumes that stand for the source."""
+    shown: str = ""
+    """Of a project's folder: its path as the Compose file has it."""
 
     def __str__(self) -> str:
         if self.owner is not None:
@@ -70,6 +87,7 @@ class Discovery:
     def __post_init__(self) -> None:
         self._stack = self.translation.stack
         self._volumes = self.server.volumes()
+        self._tracking = Tracking(self.server)
         self._all_containers = self.server.containers()
         own = [each for each in self._all_containers if _label(each, _PROJECT_LABEL) == self.project]
         self._containers = [each for each in own if _label(each, _ONE_OFF_LABEL) != "True"]
@@ -108,16 +126,35 @@ class Discovery:
         storage = Storage.of(mount)
         name = storage.source
         is_storage = is_data_path(name) if storage.is_path else storage.type == pb.MOUNT_TYPE_VOLUME
-        if not name or not is_storage or any(item.name == name for item in self.items):
+        if not name or not is_storage or any(name in (item.name, *item.volumes) for item in self.items):
             return
         source = self._mounted_source(key, storage.target) or self._declared_source(name)
         uses = list(self._uses(name))
-        if reason := self._obstacle(source, uses):
+        old_path = _bound_path(self._volumes.get(source, {}).get("Options") or {})
+        item = Item(name, source, [spec for spec, _ in uses])
+        if path := _bound_path(mount.volume_options.driver_config.options):
+            # The engine keeps nothing in such a volume, so the path is what is brought.
+            is_missing = source not in self._volumes and not is_path(source)
+            item = Item(path, old_path or (path if is_missing else source), item.specs, volumes=[name])
+            item.old_volumes.append(source)
+        if reason := self._obstacle(item, uses):
             self._omit(source, reason)
             return
-        files = project_files(self.translation, name, uses) if is_folder(mount) else None
-        self.items.append(Item(name, source, [spec for spec, _ in uses], files))
-        self._explained.add(source)
+        self._explained |= {source, item.source}
+        if is_folder(mount):
+            folder = PurePosixPath(old_path or source)
+            is_whole = folder.is_absolute() and FILE_LABEL not in mount.volume_options.labels
+            index = self._tracking.files_in(folder) if is_whole else None
+            item.files = project_files(self.translation, name, uses, index)
+            item.shown = shown(self.translation.sources[name].relative)
+        elif name in self.translation.sources:
+            item.subfolders = subfolders(uses)
+        if same := next((each for each in self.items if each.name == item.name), None):
+            same.specs += item.specs
+            same.volumes += item.volumes
+            same.old_volumes += item.old_volumes
+        else:
+            self.items.append(item)
 
     def _uses(self, name: str) -> Iterator[tuple[pb.ServiceSpec, pb.Mount]]:
         for spec in self._stack.services.values():
@@ -155,12 +192,16 @@ class Discovery:
             )
         return directory
 
-    def _obstacle(self, source: str, uses: list[tuple[pb.ServiceSpec, pb.Mount]]) -> str:
-        """Returns why the source cannot be brought for these mounts; empty if it can."""
+    def _obstacle(self, item: Item, uses: list[tuple[pb.ServiceSpec, pb.Mount]]) -> str:
+        """Returns why the item's source cannot be brought for these mounts; empty if it can."""
+        source = item.source
         mount = uses[0][1]
         driver = mount.volume_options.driver_config
-        if driver.options or driver.name not in ("", "local"):
+        if not is_local(driver):
             return "its driver or its options say where its data is, and the nodes use the same ones"
+        if driver.options and not (item.volumes and is_data_path(item.name)):
+            device = driver.options.get("device", "a disk")
+            return f"its options put its data on {device} of the old server. Copy it to the node yourself"
         if mount.type == pb.MOUNT_TYPE_BIND and all(each.read_only for _, each in uses):
             return "no service writes to it. Copy it to every node yourself"
         if all(ignores_claims(spec.task_template.placement) for spec, _ in uses):
@@ -208,8 +249,8 @@ class Discovery:
 
     def _add_unused(self) -> None:
         """Names the rest of what the old server has of the project."""
-        if shown := sorted(self.translation.copied):
-            self.omissions.append(f'{", ".join(shown)}: "up" sends what this folder has')
+        if copied := sorted(self.translation.copied):
+            self.omissions.append(f'{", ".join(copied)}: "up" sends what this folder has')
         for key, spec in self._stack.services.items():
             for config in spec.task_template.container_spec.configs:
                 self._explained.add(self._mounted_source(key, config.file.name))
@@ -245,7 +286,8 @@ def writers(containers: list[Json], project: str, item: Item) -> Iterator[Json]:
         is_own = _label(container, _PROJECT_LABEL) == project
         for mount in (each for each in container["Mounts"] if each["RW"] and _source(each)):
             mounted, source = PurePosixPath(_source(mount)), PurePosixPath(item.source)
-            if mounted.is_relative_to(source) or (is_own and source.is_relative_to(mounted)):
+            is_around = is_own and source.is_relative_to(mounted)
+            if mounted.is_relative_to(source) or is_around or _source(mount) in item.old_volumes:
                 yield container
                 break
 
@@ -256,6 +298,13 @@ def is_running(container: Json) -> bool:
 
 def is_task(container: Json) -> bool:
     return bool(_label(container, _TASK_LABEL))
+
+
+def _bound_path(options: Mapping[str, str]) -> str:
+    """Returns the path that a local volume with these options stands for; empty if it is no bind mount."""
+    device = options.get("device", "")
+    is_bind = not {"bind", "rbind"}.isdisjoint(options.get("o", "").split(","))
+    return posixpath.normpath(device) if is_bind and is_path(device) else ""
 
 
 def _source(mount: Json) -> str:

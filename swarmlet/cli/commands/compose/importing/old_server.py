@@ -17,6 +17,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from http import HTTPStatus
+from pathlib import PurePosixPath
 from typing import Any
 from urllib.parse import urlencode
 
@@ -83,16 +84,26 @@ class OldServer:
                 return []
             raise
 
+    def read_file(self, path: str) -> bytes | None:
+        """Returns None unless the path is a file that the engine can mount."""
+        with suppress(EngineError), self.archive(path) as stream:
+            with tarfile.open(fileobj=stream, mode="r|") as archive:
+                member = archive.next()
+                file = archive.extractfile(member) if member is not None and member.isreg() else None
+                return file and file.read()
+        return None
+
     @contextmanager
-    def archive(self, source: str) -> Iterator[Any]:
-        """Yields the source as a stream in the tar format. The engine would create a missing volume."""
+    def archive(self, source: str, part: str = "") -> Iterator[Any]:
+        """Yields the source, or a path in it, as a tar stream. The engine would create a missing volume."""
         mount: Json = {"Type": "bind", "Source": source, "Target": f"/{MOUNT_POINT}", "ReadOnly": True}
         if not is_path(source):
             mount |= {"Type": "volume", "VolumeOptions": {"NoCopy": True}}
         host_config = {"Mounts": [mount], "NetworkMode": "none"}
         config = {"Image": _IMAGE, "Cmd": ["none"], "Labels": self._labels, "HostConfig": host_config}
         container = self._request("POST", "/containers/create", config)["Id"]
-        with self._response("GET", f"/containers/{container}/archive?path=/{MOUNT_POINT}") as response:
+        query = urlencode({"path": os.fsencode(PurePosixPath("/", MOUNT_POINT, part))})
+        with self._response("GET", f"/containers/{container}/archive?{query}") as response:
             yield response
 
     def _clean_up(self) -> None:

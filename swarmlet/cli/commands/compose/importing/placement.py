@@ -71,10 +71,14 @@ class Swarm:
     def _copies(self, item: Item) -> list[pb.Volume]:
         return [each for each in self.volumes if each.name == item.name and not each.HasField("superseded")]
 
+    def _bound(self, item: Item) -> list[pb.Volume]:
+        """Returns the claimed volumes that stand for the item's path."""
+        return [each for each in self.volumes if each.name in item.volumes and each.HasField("claim")]
+
     def _home(self, item: Item) -> pb.Node | None:
         """Returns the node on which the project's services have the volume or path already."""
         names = {spec.name for spec in item.specs}
-        copies = self._copies(item)
+        copies = self._bound(item) or self._copies(item)
         if is_path(item.name):
             # Other projects may have the same path on other nodes.
             copies = [c for c in copies if not c.claim.uses or names & {use.service for use in c.claim.uses}]
@@ -105,8 +109,11 @@ class Swarm:
             taken = {each.claim.spec.replica for each in self._copies(item)}
             replica = next(number for number in count(SHARED) if number not in taken)
         is_in_place = node.id == self.old_node_id and item.source == item.name
-        has_data = not is_in_place and _has_data(copy, node)
-        return Placed(item, VolumeKey(item.name, replica), node, is_in_place, copy.services, has_data)
+        bound = self._bound(item)
+        is_used = any(each.services or each.claim.uses for each in bound)
+        has_data = not is_in_place and (is_used or _has_data(copy, node))
+        users = [name for each in (copy, *bound) for name in each.services]
+        return Placed(item, VolumeKey(item.name, replica), node, is_in_place, users, has_data)
 
 
 def _has_data(copy: pb.Volume, node: pb.Node) -> bool:

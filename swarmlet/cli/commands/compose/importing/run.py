@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +12,7 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import COMPOSE_IMPORT_LEVEL, require_feature
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.edits import first_line
@@ -30,11 +31,13 @@ from swarmlet.compose.up.changes import NAMES_MAX, listed
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, translate
+from swarmlet.rules.notices import Notice
 from swarmlet.rules.storage import is_shared
 from swarmlet.rules.volumes import describe_claimed, import_name, is_path
 from swarmlet.util.plurals import counted
 
 
+@attention.block()
 def import_project(
     client: Client, application: Application, address: str, keys: Sequence[str], given: Mapping[str, Any]
 ) -> None:
@@ -63,8 +66,7 @@ def import_project(
             job.preview()
         elif plan:
             job.carry_out(swarm)
-    for omission in found.omissions:
-        _say(f"NOT brought: {omission}")
+    attention.add(Notice(f"NOT brought: {omission}") for omission in found.omissions)
     if not plan:
         raise CliError(f"{server} has no data that can be brought for project {name}")
     if not given["dry_run"]:
@@ -201,7 +203,8 @@ class _Import:
 
     def _install(self, placed: Placed, contents: Contents) -> None:
         item = placed.item
-        if item.files is not None and not contents.file_count:
+        attention.add(_notices(item.shown, contents))
+        if item.files is not None and not (contents.file_count or contents.deleted):
             # A claim would tie the services to a node for nothing.
             transfer.discard(self.client, item.name, placed.node.id)
             _say(f"Nothing to import into {item}: {item.source} has only the project's files")
@@ -219,10 +222,22 @@ class _Import:
             if not is_path(kept.name):
                 _say(f"  To return to it: swarmlet volume restore --from {kept.name} {item.name}")
                 _say(f"  To remove it:    swarmlet volume rm --node {kept.hostname} {kept.name}")
-        warn(result.warnings, "WARNING: ")
-        if changed := contents.changed:
-            names = listed(changed[:NAMES_MAX], len(changed))
-            _say(f"  The services get the old server's version, and not this folder's, of: {names}")
+        attention.warn(result.warnings)
+
+
+def _notices(folder: str, contents: Contents) -> Iterator[Notice]:
+    """Yields where a project's folder differs from this checkout, or from the old server."""
+    remove = 'If they must not be there, remove them with "swarmlet compose exec" after "up"'
+    copy = 'If tasks need them, use "swarmlet compose cp" after "up"'
+    for names, text, remedy in (
+        (contents.changed, "the services get the old server's version, and not this folder's, of", ""),
+        (contents.dropped, "NOT brought, since git has dropped them", copy),
+        (contents.deleted, "deleted on the old server, so tasks do not get them", copy),
+        (contents.added, 'the old server lacks these files, which "up" adds', remove),
+        (contents.unknown, "brought, although they are in the old server's git and not here", remove),
+    ):
+        if names:
+            yield Notice(f"{folder}: {text}: {listed(names[:NAMES_MAX], len(names))}", remedy)
 
 
 def _stop(service: pb.Service) -> None:

@@ -10,8 +10,10 @@ from __future__ import annotations
 import tarfile
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 
 from swarmlet.api import pb
+from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.importing.archive import Contents, read_contents, repack
 from swarmlet.cli.commands.compose.importing.old_server import OldServer
@@ -19,7 +21,7 @@ from swarmlet.cli.commands.compose.importing.placement import Placed
 from swarmlet.cli.commands.volume.upload import send_data
 from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.requests import warn
-from swarmlet.rules.volumes import import_name
+from swarmlet.rules.volumes import SHARED, import_name
 
 _NO_VOLUME = "it has no volume"
 """In a node's refusal. Managers pass all refusals on with one status."""
@@ -50,7 +52,9 @@ def copy(client: Client, server: OldServer, placed: Placed) -> Contents:
 
     def chunks() -> Iterator[bytes]:
         with server.archive(item.source) as stream:
-            yield from repack(stream, item.files, contents)
+            yield from repack(
+                stream, item.files, contents, item.subfolders, partial(server.archive, item.source)
+            )
 
     # The links were the same on the old server, and only a container follows them.
     request = pb.ImportVolumeRequest(name=name, node=placed.node.id, allows_outside_links=True)
@@ -97,7 +101,12 @@ def claim(client: Client, placed: Placed) -> None:
     request = pb.ClaimVolumeRequest(
         name=name, replica=replica, node=placed.node.id, force=True, owner=placed.item.owner
     )
-    warn(client.write(client.control.ClaimVolume, request).warnings, "WARNING: ")
+    bound = (
+        pb.ClaimVolumeRequest(name=each, replica=SHARED, node=placed.node.id, force=True)
+        for each in placed.item.volumes
+    )
+    for each in (request, *bound):
+        attention.warn(client.write(client.control.ClaimVolume, each).warnings)
 
 
 def _export(client: Client, name: str, node: pb.Node) -> Generator[bytes, None, None]:
