@@ -25,7 +25,7 @@ from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.links import stray_link
 from swarmlet.compose.up.names import object_name, service_name
-from swarmlet.compose.up.nesting import INNER, SECONDARY, is_pinned, shown
+from swarmlet.compose.up.nesting import INNER, SECONDARY, is_pinned
 from swarmlet.compose.up.proposal import Entry, propose, unsent_in_volume
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.single_file import version_to_send
@@ -118,9 +118,9 @@ class Mounts:
                     self._note_missing(name, mount)
                 elif source in self._data:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
-                    result = pinned + self._describe_data(source)
-                    self._changes[shown] = unsent_in_volume(self._sources, source)
-                    self._note(name, shown)
+                    result = pinned + self._describe_data(mount)
+                    self._changes[written] = unsent_in_volume(self._sources, source)
+                    self._note(name, written)
                     self._note_image_files(name, mount)
                 else:
                     references, result = self._files(name, mount)
@@ -232,13 +232,17 @@ class Mounts:
             return str(mount.get("source", ""))
         return self._sources.shown(Path(mount["source"]))
 
-    def _describe_data(self, path: Path) -> str:
+    def _describe_data(self, mount: Mount) -> str:
+        path = Path(mount["source"])
         name = self._sources.volume_name(path)
         state = "as it is" if name in self._deployed.volumes else "new and empty"
-        around = (each for each in path.parents if self._sources.kinds.get(each) is Kind.FOLDER)
+        kinds = (Kind.FOLDER, Kind.DATA) if mount.get(INNER) else (Kind.FOLDER,)
+        around = (each for each in path.parents if self._sources.kinds.get(each) in kinds)
         former = next(map(self._sources.volume_name, around), None)
         if former in self._deployed.volumes and name not in self._deployed.volumes:
             state = f"new, with what tasks have written there in {former}"
+        if (mount.get(INNER) or mount.get(SECONDARY)) and not mount.get("read_only"):
+            state += ". It is a mount of its own, so files cannot be renamed or hard-linked into it"
         return f"volume {name}, {state}"
 
     def _describe_writes(self, service: str, mount: Mount) -> str:

@@ -126,8 +126,7 @@ def deploy_project(
     )
     forced = (keys or selected) if given["force_recreate"] else ()
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
-    obstacle = deployed.obstacle or deployed.file_obstacle
-    for line in news(plan, translation.mounts, obstacle, is_complete=given["dry_run"]):
+    for line in news(plan, translation.mounts, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn_of_stale_files(client, list(stack.services.values()), translation)
@@ -170,13 +169,8 @@ def read_swarm(client: Client, name: str) -> Swarm:
     return Swarm(services, volumes, nodes, deployed)
 
 
-def news(
-    plan: Plan, mounts: Sequence[str], obstacle: str = "", *, is_complete: bool = False
-) -> Iterator[str]:
-    """Yields the lines of the mounts that change, or else of all; and the ports that nodes open.
-
-    A folder that loses what tasks write, because of `obstacle`, is named every time.
-    """
+def news(plan: Plan, mounts: Sequence[str], *, is_complete: bool = False) -> Iterator[str]:
+    """Yields the lines of the mounts that change, or else of all; and the ports that nodes open."""
 
     def at(spec: pb.ServiceSpec, target: str) -> list[object]:
         container = spec.task_template.container_spec
@@ -189,7 +183,7 @@ def news(
         targets = {*(each.target for each in old.mounts), *(each.file.name for each in old.configs)}
         same = [f" {target}: " for target in targets if at(before, target) == at(spec, target)]
         for line in (each for each in mounts if each.startswith(f"{change.key}: ")):
-            if (obstacle and obstacle in line) or not any(text in line for text in same):
+            if not any(text in line for text in same):
                 yield f"Mount of {line}"
         if ports := ingress_ports(spec.endpoint_spec.ports):
             yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
