@@ -146,10 +146,13 @@ def short_names(source: Path, paths: Collection[Path], count_max: int = NAMES_MA
     names = {path: "/" * _is_folder(path) for path in paths}
     while len(names) > count_max:
         folders = Counter(each for path in names for each in path.parents if source in each.parents)
-        fullest = max(folders, key=lambda each: (folders[each], len(each.parts), each), default=None)
-        if fullest is None or folders[fullest] == 1:
+        # The smallest folder that is enough, or else the largest.
+        enough = len(names) - count_max + 1
+        ranks = {each: (min(count, enough), -count, len(each.parts), each) for each, count in folders.items()}
+        best = max(ranks, key=ranks.__getitem__, default=None)
+        if best is None or folders[best] == 1:
             break
-        names = {path: end for path, end in names.items() if fullest not in path.parents} | {fullest: "/"}
+        names = {path: end for path, end in names.items() if best not in path.parents} | {best: "/"}
     texts = sorted(
         f"{path.name if path == source else path.relative_to(source)}{end}" for path, end in names.items()
     )

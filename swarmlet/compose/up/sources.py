@@ -133,13 +133,14 @@ class Sources:
     def new_changes(self, folder: Path) -> Changes:
         """An empty record of what a deployment does with the folder."""
         volume = self.volume_name(folder)
-        has_volume, was_sent = volume in self._deployed.volumes, self.was_sent(folder)
         has_git = self.checkout(folder) is not None or folder in self.git_failures
-        is_left = has_volume and not was_sent and self.chosen.get(folder) is Kind.FILES
+        layout = self._deployed.layout
+        is_mounted = any(volume in layout.mounts_of(name).values() for name in layout.specs)
+        is_left = is_mounted and self.chosen.get(folder) is Kind.FILES
         return Changes(
             folder,
             self.shown,
-            is_new=not (has_volume or was_sent),
+            is_new=not (volume in self._deployed.volumes or self.was_sent(folder)),
             is_routine=not (has_git or self.is_writable(folder)),
             left_volume=volume if is_left else "",
         )

@@ -50,7 +50,7 @@ class Translation:
     """What became of each mount, a line each."""
     ignored: Sequence[str]
     """The keys that have no meaning on several hosts."""
-    notices: Mapping[str, Sequence[Notice | str]] = field(default_factory=dict)
+    notices: Mapping[str, Sequence[Notice]] = field(default_factory=dict)
     """By service: what needs attention at every deployment."""
     databases: Mapping[str, Set[str]] = field(default_factory=dict)
     """By volume: the paths of the databases among the project's files."""
@@ -71,9 +71,7 @@ class Translation:
 
     def notices_of(self, keys: Iterable[str]) -> list[Notice]:
         """Those of these services, each once."""
-        found = (each for key in keys for each in self.notices.get(key, ()))
-        notices = (Notice(each, is_destructive=True) if isinstance(each, str) else each for each in found)
-        return list(dict.fromkeys(notices))
+        return list(dict.fromkeys(each for key in keys for each in self.notices.get(key, ())))
 
     def check_volumes(self, keys: Collection[str], *, allows_loss: bool = False) -> None:
         """Raises FailedPrecondition if one of these services lacks an external volume, or may lose files."""

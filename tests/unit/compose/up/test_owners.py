@@ -1,0 +1,292 @@
+"""The Compose file says who owns what git does not track, and a guess never destroys."""
+
+import codecs
+import os
+import shutil
+import time
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from swarmlet.compose.up.amendment import amended
+from swarmlet.compose.up.changes import short_names
+from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.proposal import as_lists, as_yaml
+from swarmlet.compose.yaml_loader import ComposeError
+from swarmlet.rules.project_files import folder_names
+from tests.unit.compose.up.projects import commit, write
+from tests.unit.compose.up.test_contents import SQLITE, clone, packed, said, sent
+from tests.unit.compose.up.test_mounts import container_of, deployed_by, mounting
+
+DAY_NS = 86_400 * 10**9
+
+
+@pytest.fixture
+def shop(tmp_path):
+    return tmp_path / "shop"
+
+
+def aged(path, text, days):
+    write(path.parent, {path.name: text})
+    os.utime(path, ns=(time.time_ns() - int(days * DAY_NS),) * 2)
+
+
+def proposed(translation):
+    return as_lists(translation.proposal)
+
+
+@pytest.mark.parametrize(
+    ("tracked", "untracked", "mounts", "lists"),
+    [
+        ({"d/a": ""}, {"d/__pycache__/a": "", "one": ""}, ["./d:/d", "./one:/one"], {}),
+        (None, {"d/a": ""}, ["./d:/d:ro", "./missing:/m:ro"], {}),
+        ({}, {"d/a": ""}, ["./d:/d:ro"], {"files": ["./d/*"]}),
+        ({}, {"pg/PG_VERSION": ""}, ["./pg:/pg", "./new:/new"], {"data": ["./new", "./pg"]}),
+        (
+            {"d/code": "", "d/uploads/default": ""},
+            {"d/.env": "", "d/dist/a": "", "d/uploads/1": "", "d/app.db": SQLITE, "d/app.db-wal": ""},
+            ["./d:/d"],
+            {"files": ["./d/.env*", "./d/dist/*"], "data": ["./d/app.db*", "./d/uploads/*"]},
+        ),
+        (
+            None,
+            {"d/code": "", "d/storage/views/a": "", "d/pg/PG_VERSION": "", "d/pg/base/": ""},
+            ["./d:/d"],
+            {"files": ["./d/*"], "data": ["./d/pg/*", "./d/storage/*"]},
+        ),
+        (
+            {"d/a": ""},
+            {"d/$A: #[1]": "", "d/new\nline": ""},
+            ["./d:/d"],
+            {"files": ["./d/$$A: #[1]*", "./d/new*line*"]},
+        ),
+        ({"d/a": ""}, {f"d/{number}.o": "" for number in range(11)}, ["./d:/d"], {"files": ["./d/*"]}),
+    ],
+)
+def test_the_proposal_can_be_pasted_ends_all_warnings_and_changes_nothing(
+    shop, tracked, untracked, mounts, lists
+):
+    if tracked is not None:
+        commit(shop, {"README": "", **tracked})
+    first = mounting(shop, *mounts, files=untracked)
+    assert proposed(first) == lists
+
+    pasted = mounting(shop, *mounts, top=as_yaml(lists) if lists else "", deployed=deployed_by(first))
+
+    assert (proposed(pasted), said(pasted)) == ({}, "")
+    assert (pasted.stack.services, pasted.stack.configs) == (first.stack.services, first.stack.configs)
+
+
+def test_the_proposal_holds_in_a_clone_that_lacks_the_untracked_files(shop):
+    commit(shop, {"d/code": "", "d/.env.example": ""})
+    first = mounting(shop, "./d:/d", files={"d/.env": "", "d/dist/a": "", "d/app.db": SQLITE})
+
+    fresh = mounting(clone(shop), "./d:/d", top=as_yaml(proposed(first)), deployed=deployed_by(first))
+
+    assert (fresh.stack.services, packed(fresh)) == (first.stack.services, packed(first))
+    assert "keeping 2 deployed files that this checkout lacks: .env, dist/a" in said(fresh)
+
+
+@pytest.mark.parametrize(
+    ("target", "is_tracked", "lists"),
+    [
+        ("/site", False, {"files": ["./d/*"]}),
+        ("/site", True, {"files": ["./d/*"]}),
+        ("/data", True, {"data": ["./d/*"]}),
+    ],
+)
+def test_files_that_appear_in_a_data_volume_are_named_until_they_are_sent_into_it(
+    shop, target, is_tracked, lists
+):
+    deployed = deployed_by(mounting(shop, f"./d:{target}"))
+    (commit if is_tracked else write)(shop, {"d/index": "", "d/sub/a": "", "d/empty/": ""})
+
+    late = mounting(shop, f"./d:{target}", deployed=deployed)
+    pasted = mounting(shop, f"./d:{target}", top=as_yaml(lists), deployed=deployed)
+    listed = mounting(shop, f"./d:{target}", top="x-swarmlet: {data: [./d]}", deployed=deployed)
+
+    assert "./d: NOT sent, since the folder is a data volume: index, sub/." in said(late)
+    assert proposed(late) == lists
+    assert (sent(pasted).keys(), folder_names(container_of(pasted))) == ({"index", "sub/a"}, ["shop_dir-d"])
+    assert [(said(each), proposed(each)) for each in (pasted, listed)] == [("", {})] * 2
+
+
+def test_a_pattern_says_nothing_about_a_mount_inside_its_folder(shop):
+    translation = mounting(shop, ".:/app", "./db:/db", top="x-swarmlet: {files: [./*]}")
+
+    assert folder_names(container_of(translation)) == [container_of(translation).mounts[0].source]
+    assert proposed(translation) == {"data": ["./db"]}
+
+
+def test_the_longest_pattern_decides_but_never_over_git(shop):
+    commit(shop, {"d/storage/tracked": ""})
+    files = {"d/storage/seed.db": SQLITE, "d/storage/other": "", "d/uploads/logo": "", "d/uploads/1": ""}
+    top = "x-swarmlet: {data: [./d/storage/*], files: [./d/storage/*.db, ./d/uploads/logo*]}"
+
+    translation = mounting(shop, "./d:/d", files=files, top=top)
+
+    assert sent(translation).keys() == {"storage/tracked", "storage/seed.db", "uploads/logo"}
+    assert "computer's data: uploads/." in said(translation)
+
+
+def test_a_pattern_outside_all_mounts_is_refused(shop):
+    with pytest.raises(ComposeError, match=r"lists ./e/\*, which no service mounts"):
+        mounting(shop, "./d:/d", top="x-swarmlet: {files: [./e/*]}")
+
+
+@pytest.mark.parametrize(("key", "left", "is_said"), [("files", {"a"}, True), ("data", {"a", "b"}, False)])
+def test_only_files_lets_a_folder_without_git_lose_a_file(shop, key, left, is_said):
+    deployed = deployed_by(mounting(shop, "./d:/d", files={"d/a": "", "d/b": ""}))
+    (shop / "d/b").unlink()
+
+    translation = mounting(shop, "./d:/d", top=f"x-swarmlet: {{{key}: [./d/*]}}", deployed=deployed)
+
+    assert sent(translation).keys() == left
+    assert bool(said(translation)) == is_said
+
+
+def test_a_folder_marker_stays_when_the_laptop_is_tidied(shop):
+    first = mounting(shop, "./d:/d", files={"d/config": "", "d/Sync/letter": "", "d/Sync/.stfolder/": ""})
+    shutil.rmtree(shop / "d/Sync")
+
+    assert packed(mounting(shop, "./d:/d", deployed=deployed_by(first))) == packed(first)
+
+
+def test_a_secret_that_is_left_out_is_named_until_it_is_listed(shop):
+    commit(shop, {"d/code": ""})
+    top = "secrets: {db: {file: d/db.txt}}\n"
+    first = mounting(shop, "./d:/d", files={"d/db.txt": "hush"}, top=top)
+
+    assert "./d: NOT sent, since they are secrets: db.txt" in said(first)
+    assert not said(mounting(shop, "./d:/d", top=top + as_yaml(proposed(first))))
+
+
+@pytest.mark.parametrize("mount", ["./d:/d", "./d:/d:ro", "./d/users:/users", "./d/users:/users:ro"])
+class TestAnUntrackedFile:
+    @pytest.fixture
+    def first(self, shop, mount):
+        commit(shop, {"d/code": "1"})
+        aged(shop / "d/users", "deployed", days=5)
+        return mounting(shop, mount)
+
+    def users(self, translation, mount):
+        return sent(translation)["users"] if mount.startswith("./d:") else packed(translation)
+
+    def test_is_held_back_if_it_is_older(self, shop, mount, first):
+        aged(shop / "d/users", "older", days=7)
+
+        translation = mounting(shop, mount, deployed=deployed_by(first))
+
+        assert translation.stack.configs == first.stack.configs
+        assert "NOT sent, since the deployed files are newer: users." in said(translation)
+
+    def test_replaces_and_is_named_if_it_is_newer_although_others_have_deployed_since(
+        self, shop, mount, first
+    ):
+        aged(shop / "d/users", "deployed", days=0)
+        between = mounting(shop, mount, files={"d/code": "2"}, deployed=deployed_by(first))
+        aged(shop / "d/users", "newer", days=3)
+
+        translation = mounting(shop, mount, deployed=deployed_by(between))
+
+        assert self.users(translation, mount) == b"newer"
+        assert "users" not in said(between)
+        assert "replacing files that git does not track: users." in said(translation)
+
+    def test_is_sent_although_it_is_older_if_it_is_listed(self, shop, mount, first):
+        aged(shop / "d/users", "older", days=7)
+
+        top = "x-swarmlet: {files: [./d/users*]}"
+        translation = mounting(shop, mount, top=top, deployed=deployed_by(first))
+
+        assert self.users(translation, mount) == b"older"
+        assert "replacing deployed files by OLDER ones: users." in said(translation)
+
+
+@pytest.mark.parametrize(("days", "content"), [(0, b"mine"), (1, b"theirs")])
+def test_a_touched_file_is_sent_although_the_other_computer_s_clock_was_ahead(
+    shop, monkeypatch, days, content
+):
+    aged(shop / "d/users", "theirs", days=-2)
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda now=time.time_ns(): now + DAY_NS)
+        deployed = deployed_by(mounting(shop, "./d:/d"))
+    aged(shop / "d/users", "mine", days)
+
+    assert sent(mounting(shop, "./d:/d", deployed=deployed)) == {"users": content}
+
+
+@pytest.mark.parametrize(("stored_ns", "content"), [(time.time_ns, b"deployed"), (lambda: 1, b"unpacked")])
+def test_without_a_recorded_time_only_a_file_that_was_here_before_is_older(shop, stored_ns, content):
+    aged(shop / "users", "unpacked", days=7)
+    deployed = Deployed(single_files={"users": lambda: b"deployed"})
+
+    translation = mounting(
+        shop, "./users:/users", deployed=replace(deployed, stored_ns={"users": stored_ns()})
+    )
+
+    assert packed(translation) == content
+
+
+def test_a_checkout_that_is_behind_removes_nothing_that_the_newer_files_may_need(shop):
+    first = mounting(shop, "./d:/d:ro", files={"d/index": "needs new.js", "d/new.js": ""})
+    (shop / "d/new.js").unlink()
+    aged(shop / "d/index", "older", days=1)
+
+    assert packed(mounting(shop, "./d:/d:ro", deployed=deployed_by(first))) == packed(first)
+
+
+def test_an_edit_without_git_in_a_read_only_folder_is_routine(shop):
+    deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/a": "1"}))
+
+    translation = mounting(shop, "./d:/d:ro", files={"d/a": "2"}, deployed=deployed)
+
+    assert (said(translation), translation.mounts[0].endswith(", replacing a")) == ("", True)
+
+
+def test_a_long_list_names_the_folders_around_its_files(shop):
+    paths = [shop / "users", *(shop / f"dist/js/{number}" for number in range(60)), shop / "dist/index"]
+
+    assert short_names(shop, paths) == "dist/index, dist/js/, users"
+
+
+LISTS = {"files": ["./a/*"], "data": ["./b c"]}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("a: b # c", 'a: b # c\n\nx-swarmlet:\n  files:\n    - ./a/*\n  data:\n    - "./b c"\n'),
+        (
+            "x-swarmlet: # mine\n    data:\n    - ./x # why\n\n# of a\na: !reset\n",
+            'x-swarmlet: # mine\n    data:\n    - ./x # why\n    - "./b c"\n    files:\n      - ./a/*\n\n'
+            "# of a\na: !reset\n",
+        ),
+        (
+            "x-swarmlet:\n  files: [./x,]\t# c\n  data:\n",
+            'x-swarmlet:\n  files: [./x, "./a/*",]\t# c\n  data:\n    - "./b c"\n',
+        ),
+        ("x-swarmlet: {data: []}\n", 'x-swarmlet: {"files": ["./a/*"], data: ["./b c"]}\n'),
+        ('{"a": "é"}', '{"x-swarmlet": {"data": ["./b c"], "files": ["./a/*"]}, "a": "é"}'),
+        (
+            "a: b\n---\nc: d\n",
+            'a: b\n\nx-swarmlet:\n  files:\n    - ./a/*\n  data:\n    - "./b c"\n---\nc: d\n',
+        ),
+    ],
+)
+@pytest.mark.parametrize(
+    ("mark", "encoding", "end"),
+    [(b"", "utf-8", "\n"), (codecs.BOM_UTF8, "utf-8", "\r\n"), (codecs.BOM_UTF16_LE, "utf-16-le", "\r\n")],
+)
+def test_an_amended_file_keeps_all_its_bytes(before, after, mark, encoding, end):
+    def saved(text):
+        return mark + f"# 🐝 top\n{text}".replace("\n", end).encode(encoding)
+
+    assert amended(saved(before), LISTS) == saved(after)
+
+
+@pytest.mark.parametrize("text", ["x-all: &all [./x]\nx-swarmlet: {files: *all}\n", "a: |\n  no line end"])
+def test_a_file_is_not_amended_if_another_value_would_change(text):
+    assert yaml.safe_load(text)
+    assert amended(text.encode(), LISTS) is None
