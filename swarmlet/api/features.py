@@ -62,7 +62,10 @@ RUN_SPECS_LEVEL = 6
 SAVED_FILES_LEVEL = 6
 COMPOSE_IMPORT_LEVEL = 6
 DATA_FOLDERS_LEVEL = 7
-"""Nodes of this level keep an image's files out of a project's data folders, and join nested ones."""
+"""Nodes of this level keep an image's files out of a project's data folders, and join nested ones.
+
+They also report the first write to an empty volume at once, and not only when its task ends.
+"""
 
 
 class VersionTooOld(FailedPrecondition):

@@ -36,6 +36,7 @@ from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.info import Confinement
 from swarmlet.runtime.docker.volumes.data_folders import DataFolders, inner_mounts
 from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
+from swarmlet.runtime.docker.volumes.volume_files import has_entries
 from swarmlet.runtime.task_files import TaskFiles, origin_of
 from swarmlet.util.task_set import run_to_completion
 
@@ -165,17 +166,23 @@ class ProjectFolders:
             await self._report()
 
     async def watch(self) -> None:
-        """Reports the first write to each folder of a running task, until it is cancelled."""
+        """Reports the first write to each folder or empty volume of a running task, until it is cancelled."""
         clock = asyncio.get_running_loop().time
         took = 0.0
         while True:
             await asyncio.sleep(pause_after(took))
             mounted = {name: each[name] for each in self._mounted.values() for name in each}
-            reports = (await self._inventory.current()).folders if mounted else ()
+            inventory = await self._inventory.current() if mounted else pb.VolumeInventory()
             began = clock()
-            for name in [each.name for each in reports if not each.is_written and each.name in mounted]:
+            for name in [
+                each.name for each in inventory.folders if not each.is_written and each.name in mounted
+            ]:
                 if (await asyncio.to_thread(self._inventory.folder(mounted[name]).report, name)).is_written:
                     await self._report()
+            for name in mounted.keys() & inventory.empty:
+                with suppress(OSError):
+                    if await asyncio.to_thread(has_entries, mounted[name]):
+                        await self._report()
             took = clock() - began
 
     async def _report(self) -> None:
