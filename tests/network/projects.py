@@ -60,10 +60,10 @@ class Project(Uploader):
         for script in folder.glob("site/cgi-bin/*"):
             script.chmod(0o755)
 
-    def up(self, files=None, *, folder=None, fails=False):
+    def up(self, files=None, *, folder=None, fails=False, flags=()):
         write(self.folder, files or {})
         words = ("compose", "--project-directory", str(folder or self.folder), "up", "--pull", "never")
-        return self.lab.swarmlet(*words, errors=True, fails=fails, timeout=WAIT_SECONDS)
+        return self.lab.swarmlet(*words, *flags, errors=True, fails=fails, timeout=WAIT_SECONDS)
 
     def inside(self, service, script):
         return self.lab.swarmlet(

@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -103,7 +104,8 @@ class TestOnTwoHosts:
         lab.until(lambda: shop.claims() == dict.fromkeys(both, home), "claims of the written folders")
 
         (shop.folder / "site/old").unlink()
-        shop.up({"site/theme": "2"})
+        assert "keeping 1 deployed file that this checkout lacks: old" in shop.up(flags=["--dry-run"])
+        shop.up({"site/theme": "2"}, flags=["--remove-untracked"])
         shop.check("2")
         assert shop.get("/old") == 404
 
@@ -168,8 +170,55 @@ class TestOnTwoHosts:
 
         blog.down()
         git(clone, "rm", "old")
-        assert "not known to have tracked them: dist/js, pics/1" in blog.up(folder=clone)
+        assert "keeping 2 deployed files that this checkout lacks: dist/js, pics/1" in blog.up(folder=clone)
         assert blog.inside("web", listing).split() == ["compose.yaml", "dist/js", "pics/1"]
+
+    def test_a_late_build_is_named_until_it_is_listed_and_then_arrives(self, lab, project):
+        text = (
+            QUICK
+            + 'services: {web: {<<: *quick, volumes: ["./dist:/site", "./conf:/conf", "./late:/late"]}}\n'
+        )
+        late = project("late", {"compose.yaml": text})
+        late.up()
+        late.inside("web", "echo task >/conf/saved; echo task >/late/saved")
+        said = late.up({"dist/index": "built", "conf/a": "mine", "conf/saved": "mine"})
+        assert "./dist: NOT sent, since the folder is a data volume: index" in said
+
+        def is_refused():
+            (late.folder / "compose.yaml").write_text(text + "x-swarmlet: {files: [./late]}")
+            with suppress(AssertionError):
+                return "--allow-data-loss" in late.up(flags=["--dry-run"], fails=True)
+
+        lab.until(is_refused, "the report of the write")
+        said = late.up({"compose.yaml": text + "x-swarmlet: {files: [./dist, ./conf/*], data: [./late]}"})
+
+        assert late.inside("web", "cat /site/index /conf/a /conf/saved") == "builtminetask"
+        assert "NOT updated in volume late_dir-conf" in said
+        assert "does not say who owns" not in said
+
+    def test_an_older_checkout_replaces_no_file_also_after_down_and_a_rollback_names_its_own(
+        self, lab, project, tmp_path
+    ):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: ["./config:/config"]}}'
+        files = {".gitignore": "users", "config/users": "ann bob", "config/old": "", "config/a": "1"}
+        team = project("team", {"compose.yaml": text, **files})
+        commit(team.folder)
+        team.up()
+        team.inside("web", "busybox rm /config/old")
+        other = tmp_path / "other/team"
+        git(tmp_path, "clone", team.folder, other)
+        git(other, "rm", "config/old")
+        (other / "config/users").write_text("ann")
+        os.utime(other / "config/users", (1, 1))
+        held_back = "./config: NOT sent, since the deployed files are newer: users"
+
+        assert held_back in team.up(folder=other)
+        said = lab.swarmlet("compose", "-p", "team", "rollback", errors=True)
+        assert "./config: the rollback brings back old, even if" in said
+        team.down()
+        assert held_back in team.up(folder=other)
+
+        assert team.inside("web", "cat /config/users") == "ann bob"
 
     def test_a_saved_file_is_kept_and_one_that_nobody_writes_spreads_and_fails_over(self, lab, project):
         text = """

@@ -6,10 +6,12 @@ import asyncio
 import os
 import shutil
 from copy import deepcopy
+from unittest import mock
 
 import yaml
 
 from swarmlet.api import pb
+from swarmlet.compose.up import deployed
 from tests.sim.clusterworld import run_in
 from tests.sim.hosts import EPOCH, manager_on
 from tests.sim.test_daily_work import story
@@ -291,6 +293,20 @@ async def test_up_and_restart_hold_back_an_older_untracked_file_until_it_is_touc
     (shop._directory / "web.conf").touch()
     await shop.up()
     assert shop.files_of_web() == (b"one", b"of last week")
+
+
+@story
+async def test_a_rollback_names_the_files_that_it_brings_back_where_tasks_write(shop):
+    commit(shop._directory, {"site/index": "", "site/install": ""})
+    shop.services["web"]["volumes"].append("./site:/site")
+    # Simulated nodes keep no folders.
+    shop.services["web"]["deploy"] = {"replicas": 0}
+    with mock.patch.object(deployed, "_obstacle", return_value=""):
+        await shop.up()
+        git(shop._directory, "rm", "site/install")
+        await shop.up()
+
+    assert "./site: the rollback brings back install, even if a task" in await shop.compose("rollback")
 
 
 @story

@@ -1,0 +1,52 @@
+"""Names the files that a rollback brings back into a folder where tasks write.
+
+A node cannot tell a rollback from a deployment that adds the files again. So it also installs those that a
+task had removed or renamed before the project dropped them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from swarmlet.api import pb
+from swarmlet.cli.client import Client
+from swarmlet.compose.up.archive import read_archive
+from swarmlet.compose.up.changes import short_names
+from swarmlet.compose.up.deployed import SOURCE_LABEL
+from swarmlet.compose.up.nesting import shown
+from swarmlet.rules.notices import Notice
+from swarmlet.rules.project_files import is_folder
+from swarmlet.stack.plan import Plan
+
+_ROOT = Path("/dev/null")
+"""Stands for the mount's source, which a rollback does not need. Nothing of this computer lies below it."""
+
+
+def revived_files(client: Client, plan: Plan) -> Iterator[Notice]:
+    """Yields a notice for each folder that the rollback gives files which it lacks now. Raises CliError."""
+    for change in plan.services:
+        if change.current is None:
+            continue
+        present, earlier = (spec.task_template.container_spec for spec in (change.current.spec, change.spec))
+        for mount in earlier.mounts:
+            parts = [_parts(each, mount.target) for each in (present, earlier)]
+            if not is_folder(mount) or mount.read_only or not all(parts) or parts[0] == parts[1]:
+                continue
+            if paths := _files(client, parts[1]) - _files(client, parts[0]):
+                source = shown(client.get(pb.Config, parts[0][0]).spec.labels.get(SOURCE_LABEL, ""))
+                text = (
+                    f"the rollback brings back {short_names(_ROOT, paths)}, even if a task has removed them"
+                )
+                yield Notice(f"{source}: {text}", "Remove in a task those that are not to come back")
+
+
+def _parts(container: pb.ContainerSpec, target: str) -> list[str]:
+    """The ids of the configs that hold the archive for the target."""
+    parts = (each for each in container.configs if each.file.name == target and each.file.archive_part)
+    return [each.config_id for each in sorted(parts, key=lambda each: each.file.archive_part)]
+
+
+def _files(client: Client, ids: list[str]) -> set[Path]:
+    archive = read_archive(b"".join(client.get(pb.Config, each).spec.data for each in ids), _ROOT)
+    return {path for path, member in archive.members.items() if not member.is_folder} if archive else set()
