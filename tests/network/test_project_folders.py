@@ -5,6 +5,7 @@ The application takes uploads through HTTP, and each test counts those that are 
 
 import asyncio
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -30,6 +31,8 @@ WITHOUT_FOLDERS = "0de3fd11"
 """The last release in which each task had its own copy of a writable folder."""
 WITHOUT_GIT = "216062fb"
 """The last release that did not ask git, and in which each task had its own copy of a writable file."""
+WITHOUT_OWNERS = "260df056"
+"""The last release that did not ask who owns a file, and recorded no times."""
 QUICK = """
 x-quick: &quick
   image: base:1
@@ -387,6 +390,42 @@ def upgrade(lab):
     lab.until(
         lambda: {n.description.feature_level for n in lab.nodes("manager1")} == {FEATURE_LEVEL}, "new nodes"
     )
+
+
+@pytest.mark.parametrize("old_lab", [WITHOUT_OWNERS], indirect=True)
+def test_projects_without_owners_keep_their_tasks_and_data_in_a_script(old_lab, tmp_path):
+    volumes = [
+        "./site:/site",
+        "./data:/data",
+        "./dist:/dist:ro",
+        "./key:/key:ro",
+        "./ini:/ini",
+        "./copy:/copy",
+    ]
+    text = QUICK + f"services: {{web: {{<<: *quick, volumes: {volumes}, x-swarmlet: {{files: [./copy]}}}}}}\n"
+    names = ("site/code", "site/users", "site/uploads/local", "dist/js", "key", "ini", "copy/a")
+    files = {"compose.yaml": text, ".gitignore": "users\nuploads\ndist\nkey", **dict.fromkeys(names, "1")}
+    both = [Project(old_lab, tmp_path / name, files) for name in ("tracked", "plain")]
+    commit(both[0].folder)
+    stale = shutil.copytree(both[0].folder, tmp_path / "stale/tracked")
+    (stale / "site/users").write_text("0")
+    for each in both:
+        up_with_old_client(each)
+        each.inside("web", "echo 2 >/data/row; echo 3 >/site/saved; echo 4 >/ini")
+
+    def tasks():
+        return [task["ID"] for each in both for task in old_lab.tasks(f"{each.folder.name}_web")]
+
+    before = tasks()
+    assert "does not say who owns" in both[0].up()
+    upgrade(old_lab)
+    assert "NOT sent, since the deployed files are newer: users" in both[0].up(folder=stale)
+    for each in both:
+        lines = re.search(r"^x-swarmlet:\n( .*\n)+", each.up(), re.MULTILINE)[0]
+        assert "does not say who owns" not in each.up({"compose.yaml": text + lines})
+        found = each.inside("web", "cat /site/users /data/row /site/saved /ini")
+        assert found.split() == ["12", "3", "4"]
+    assert tasks() == before
 
 
 @pytest.mark.parametrize("old_lab", [WITHOUT_GIT], indirect=True)
