@@ -17,9 +17,11 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.cli import attention, pb
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag
+from swarmlet.cli.output.terminal import one_line
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client
+    from swarmlet.rules.notices import Notice
 
 ALLOW_FLAG = "--allow-data-loss"
 allow_flag = BoolFlag.option(ALLOW_FLAG, help="Go on even if a service would lose data")
@@ -72,6 +74,13 @@ class Warnings:
         new = [loss for loss in losses if describe_loss(loss) not in self.given]
         is_grave = any(loses_data(loss) or loss.kind == pb.LOSS_KIND_PATH_OPENS for loss in new)
         self.give(map(describe_loss, new), asks=is_grave and not is_accepted)
+
+    def confirm(self, notice: Notice, *, asks: bool) -> None:
+        """Adds a destructive notice. Raises CliError if a user at a terminal is asked, and declines."""
+        if asks and self.can_ask:
+            self.give([one_line(str(notice))], asks=True)
+        else:
+            attention.add([notice._replace(is_destructive=True)])
 
     def give(self, texts: Iterable[str], *, asks: bool) -> None:
         """Prints the warnings. Raises CliError if the user is asked, and declines."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.compose.field_types import Flag, Items, Merged, Pairs, Record, Scalar, Size, Text
+from swarmlet.compose.interpolation import Variables
 from swarmlet.compose.schema import SERVICE
 from swarmlet.compose.syntax import TextOr
 
@@ -76,7 +77,7 @@ def with_default_contexts(content: Mapping[str, Any], directory: Path) -> Mappin
 
 
 def with_resolved_builds(
-    content: Mapping[str, Any], variables: Mapping[str, str], directory: Path
+    content: Mapping[str, Any], variables: Variables, directory: Path
 ) -> Mapping[str, Any]:
     """The merged content, with the defaults, variables and secrets of its `build` sections."""
     services = with_default_contexts(content, directory)["services"]
@@ -89,7 +90,9 @@ def with_resolved_builds(
         if "platform" in service:
             build.setdefault("platforms", [service["platform"]])
         if "args" in build:
-            args = {key: variables.get(key) if text is None else text for key, text in build["args"].items()}
+            args = {
+                key: variables.look_up(key) if text is None else text for key, text in build["args"].items()
+            }
             build["args"] = {key: text for key, text in args.items() if text is not None}
         if "secrets" in build:
             build["secrets"] = [_with_origin(each, content.get("secrets", {})) for each in build["secrets"]]

@@ -61,6 +61,10 @@ class Stack:
     """Whether `compose up` has made it."""
     commit: str = ""
     """Of a project's checkout; empty without git."""
+    set_variables: Sequence[str] | None = None
+    """The names of the variables that a project's files use, and that have a value; None if unknown."""
+    overridden_name: str = ""
+    """The name that a project has from its files or its folder, if the user has given it another."""
 
 
 def convert(project: Project, stack: str) -> Stack:

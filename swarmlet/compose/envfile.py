@@ -72,13 +72,13 @@ def variables_in(
             findings.warn(name, number, NO_VALUE)
 
 
-def raw_variables(text: str, environment: Mapping[str, str]) -> dict[str, str]:
+def raw_variables(text: str, environment: Variables) -> dict[str, str]:
     """The variables of an `env_file` with `format: raw`, whose values are taken literally."""
     entries = (line.lstrip().partition("=") for line in text.split("\n"))
     return {
         key: value if equals else environment[key]
         for key, equals, value in entries
-        if not key.startswith("#") and key and (equals or key in environment)
+        if not key.startswith("#") and key and (equals or environment.look_up(key) is not None)
     }
 
 
@@ -94,8 +94,8 @@ def add_dotenv(
     found = {}
     for line, entry in _dotenv_entries(text, name):
         if not entry["equals"]:
-            if entry["name"] in variables:
-                found[entry["name"]] = variables[entry["name"]]
+            if (passed_on := variables.look_up(entry["name"])) is not None:
+                found[entry["name"]] = passed_on
             continue
         if entry["plain"] and ((entry["gap"] and entry["plain"].startswith("#")) or "\t#" in entry["plain"]):
             findings.warn(name, line, NO_COMMENT)

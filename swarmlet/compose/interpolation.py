@@ -30,6 +30,17 @@ class OutsideValues:
     of_env_files: set[str] = field(default_factory=set, repr=False)
 
 
+@dataclass
+class Lookups:
+    """The names of the variables that a project's files have asked for."""
+
+    filled: set[str] = field(default_factory=set)
+    """Those that had a value."""
+    unset: set[str] = field(default_factory=set)
+    without_default: set[str] = field(default_factory=set)
+    """Those of `unset` for which some place has no default."""
+
+
 class Variables(dict[str, str]):
     """The values by name; records the names that were used but not set."""
 
@@ -38,12 +49,24 @@ class Variables(dict[str, str]):
         self.missing: set[str] = set()
         self.budget = budget or Budget()
         self.outside: OutsideValues = values.outside if isinstance(values, Variables) else OutsideValues()
+        self.lookups: Lookups = values.lookups if isinstance(values, Variables) else Lookups()
+
+    def look_up(self, name: str, *, has_default: bool = False) -> str | None:
+        """Returns the value, or None if it is not set. The files get every variable through this."""
+        value = self.get(name)
+        if value:
+            self.lookups.filled.add(name)
+        elif value is None:
+            self.lookups.unset.add(name)
+            if not has_default:
+                self.lookups.without_default.add(name)
+        return value
 
     def inserted(self, name: str) -> str:
         """The value, for a text that names it. Raises TooLarge."""
         if name not in self:
             self.missing.add(name)
-        value = self.get(name, "")
+        value = self.look_up(name) or ""
         self.budget.characters.use(len(value), "after variables are replaced")
         self.outside.inserted.add(value)
         return value
@@ -121,7 +144,7 @@ def substitute(text: str, variables: Variables) -> str:
         operator = _OPERATOR.match(text, name.end(), end)
         if operator is None:
             raise ValueError(text)
-        value = variables.get(name[0])
+        value = variables.look_up(name[0], has_default=True)
         # With a colon, an empty value counts as none.
         is_there = bool(value) if operator[0].startswith(":") else value is not None
         if operator[0].endswith("+"):

@@ -389,7 +389,7 @@ class Reader:
         return value
 
     def _passed_on(self, name: str) -> str | None:
-        return self.variables.inserted(name) if name in self.variables else None
+        return None if self.variables.look_up(name) is None else self.variables.inserted(name)
 
     def _with_source(self, file: File, volume: dict[str, Any] | str) -> dict[str, Any] | str:
         if isinstance(volume, str) or volume.get("type") != "bind":

@@ -6,14 +6,11 @@ With `single_writer` that is refused. Without the setting it gets a warning; set
 from __future__ import annotations
 
 from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
 from swarmlet.rules.volumes import describe_volumes, written_volumes
 
 _RISK = "which can destroy a database"
-_CHOICE = (
-    "--single-writer (single_writer: true below x-swarmlet) refuses this; "
-    "--single-writer=false says that it is intended"
-)
 
 
 def shared_by_tasks(spec: pb.ServiceSpec) -> list[str]:
@@ -39,7 +36,7 @@ def single_writer_refusal(spec: pb.ServiceSpec) -> str:
         return ""
     return (
         f"service {spec.name} is the single writer of {describe_volumes(names)}, and cannot have {cause}: "
-        f"{remedy}, or allow several writers with --single-writer=false"
+        f"{remedy}, or allow several writers with {several_writers_setting(spec)}"
     )
 
 
@@ -58,7 +55,7 @@ def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
     return (
         f"with {_concurrency(spec.mode)}, several tasks of service {spec.name} may write to the same local "
         f"{describe_volumes(names)}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica "
-        f"its own. {_CHOICE}"
+        f"its own. {_choice(spec)}"
     )
 
 
@@ -86,8 +83,19 @@ def rerun_warning(spec: pb.ServiceSpec) -> str:
         return ""
     return (
         f"without a command, this starts the program of service {spec.name} a second time on its "
-        f"{describe_volumes(names)}, {_RISK}. {_CHOICE}"
+        f"{describe_volumes(names)}, {_RISK}. {_choice(spec)}"
     )
+
+
+def several_writers_setting(spec: pb.ServiceSpec) -> str:
+    """Returns how the user allows several writers: a stack's service has its settings from a file."""
+    if STACK_LABEL in spec.labels:
+        return '"x-swarmlet: {single_writer: false}" for the service in its Compose file'
+    return "--single-writer=false"
+
+
+def _choice(spec: pb.ServiceSpec) -> str:
+    return f"If that is intended, say so with {several_writers_setting(spec)}. Set to true, it refuses this"
 
 
 def _concurrency(mode: pb.ServiceMode) -> str:

@@ -28,6 +28,8 @@ _ATTEMPTS: Final = 10
 """How often the update of a service is tried while it conflicts with others."""
 _REMOVED_MAX: Final = 50
 """How many removed services a revision names."""
+_VARIABLES_BYTES_MAX: Final = 8 << 10
+"""The names of a project's variables are not recorded if they take more."""
 
 
 class Progress(Protocol):
@@ -262,6 +264,10 @@ class Deployment:
         if not self._is_edit and change.key in stack.services:
             record.key, record.must_complete = change.key, change.key in stack.completing
             record.needs.extend(change.needs)
+        if record.key and stack.set_variables is not None:
+            variables = pb.DeployedVariables(names=stack.set_variables)
+            if variables.ByteSize() <= _VARIABLES_BYTES_MAX:
+                record.variables.CopyFrom(variables)
         return options | {"deployment": record}
 
     async def _update(self, change: ServiceChange, spec: pb.ServiceSpec, planned: pb.Service) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -32,6 +33,19 @@ class ServiceHistory:
         role = deepcopy(known[-1]) if known else pb.Deployment()
         role.needs[:] = {need for each in known for need in each.needs}
         return role
+
+    @property
+    def deployments(self) -> list[pb.ServiceRevision]:
+        """The revisions that deployments have made, the last first, without those that were rolled back."""
+        found, restored = [], math.inf
+        for revision in (entry.revision for entry in reversed(self.entries)):
+            if revision.number > restored:
+                continue
+            if revision.is_rollback:
+                restored = revision.restores
+            elif revision.deployment.id:
+                found.append(revision)
+        return found
 
     @property
     def files_deployed_ns(self) -> int:

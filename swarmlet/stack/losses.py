@@ -25,6 +25,7 @@ async def losses_of_plan(cluster: Cluster, plan: Plan) -> Sequence[pb.Loss]:
         specs=[change.requested for change in (*plan.services, *plan.other_users)],
         removed_service_ids=[service.id for service in plan.removed],
         stack=stack.name,
+        overridden_stack=stack.overridden_name,
         other_service_names=sorted(stack.inactive),
         foreign_service_names=[change.requested.name for change in plan.other_users],
         is_project=stack.is_project,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 from copy import deepcopy
 from unittest import mock
@@ -260,14 +261,76 @@ async def test_up_does_not_blank_deployed_values_for_variables_that_are_not_set(
 
 
 @story
+async def test_an_unset_variable_is_noticed_wherever_it_is_used(shop):
+    web = {
+        "image": "ok:1",
+        "user": "${A}",
+        "labels": {"key": "${B:+yes}${C}"},
+        "configs": ["settings"],
+        "env_file": "web.env",
+        "hostname": "${E:-web}",
+    }
+    db = {"image": "ok:1", "volumes": ["data:/data"], "environment": ["F", "NEVER_SET"]}
+    content = {
+        "services": {"web": web, "db": db},
+        "configs": {"settings": {"content": "password=${D}"}},
+        "volumes": {"data": {}},
+        "x-unused": "${G}",
+    }
+    values = "".join(f"{name}=1\n" for name in "ABCDEFGH")
+    shop.write(**{"compose.yaml": yaml.safe_dump(content), ".env": values, "web.env": "KEY=${H}"})
+    up = ("up", "--pull=never", "--remove-orphans")
+    await shop.compose(*up)
+    await shop.compose("restart")
+
+    shop.write(**{".env": ""})
+    assert "have values for A, C, D, F, H, which would be emptied" in await shop.compose(*up, status=1)
+    assert "have values for F, which" in await shop.compose(*up, "db", status=1)
+
+    shop.write(**{".env": "A=1\nC=1\nD=\nF=1\nH=1"})
+    before, _, after = (await shop.compose(*up)).partition("Needs attention:")
+    assert all("values for B, E, which the files' defaults replace" in text for text in (before, after))
+    shop.write(**{".env": "A=1\nC=1\nF=1\nH=1"})
+    assert "have values" not in await shop.compose(*up)
+
+    await shop.compose("rollback")
+    assert "have values for D, which would be emptied" in await shop.compose(*up, status=1)
+
+
+@story
+async def test_values_that_an_earlier_release_has_deployed_are_not_emptied(shop):
+    shop.services["web"]["environment"] = {"A": "db://${USER_A}:${PASS_A}@db", "B": "${NEVER_SET}"}
+    shop.write(**{".env": "USER_A=me\nPASS_A=hush"})
+    await shop.compose("down")
+    with mock.patch("swarmlet.cli.commands.compose.up.set_variables", lambda _: None):
+        await shop.up()
+    shop.write(**{".env": ""})
+
+    assert "have values for PASS_A, USER_A, which" in await shop.up(status=1)
+
+
+@story
 async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(shop):
     checkout = shop._directory / "shop-main"
-    checkout.mkdir()
-    (checkout / "compose.yaml").write_text("services: {web: {image: 'ok:1'}}")
-    words = ("compose", "--project-directory", str(checkout))
+    shutil.copytree(shop._directory, checkout, ignore=lambda *_: ["shop-main"])
+    words, up = ("compose", "--project-directory", str(checkout)), ("up", "--dry-run", "--pull=never")
 
-    assert 'write "name: shop"' in await shop.run(*words, "up", "--dry-run", "--pull=never")
-    assert "name: shop" not in await shop.run(*words, "-p", "staging", "up", "--dry-run", "--pull=never")
+    assert 'To deploy over shop with these files, write "name: shop"' in await shop.run(*words, *up)
+    assert "To deploy over" not in await shop.run(*words, "-p", "shop-main", *up)
+
+    file = checkout / "compose.yaml"
+    for text in ("{web: {image: 'ok:1'}}", "{web: {image: a}, db: {image: b}, migrate: {image: c}}"):
+        file.write_text(f"services: {text}")
+        assert "name: shop" not in await shop.run(*words, *up)
+
+
+@story
+async def test_the_advice_for_several_writers_works_in_a_project(shop):
+    refusal = await shop.up("--scale", "db=3", status=1)
+    assert "--single-writer" not in refusal
+
+    shop.services["db"] |= yaml.safe_load(re.search('"(x-swarmlet: .*?)"', refusal)[1])
+    await shop.up("--scale", "db=3")
 
 
 @story
@@ -344,3 +407,23 @@ async def test_up_says_first_that_a_checkout_lacks_the_deployed_commit(shop):
     commit(folder, {"web.conf": "a colleague's"})
     assert "lacks commit" in await shop.up()
     assert shop.files_of_web()[1] == b"a colleague's"
+
+
+@story
+async def test_the_missing_commit_is_still_named_after_a_restart_or_a_partial_deployment(shop):
+    folder = shop._directory
+    commit(folder, {"web.conf": "two"})
+    await shop.up()
+    commit(folder, {"web.conf": "three"})
+    assert "bringing web.conf" in await shop.compose("restart")
+    git(folder, "checkout", "HEAD~1")
+    assert "lacks commit" in await shop.up("--dry-run")
+
+    shop.write(**{"web.conf": "edited"})
+    assert "lacks commit" in await shop.compose("restart")
+    await shop.up("--no-deps", "db", db="ok:2")
+
+    before, _, after = (await shop.up(web="ok:2")).partition("Needs attention:")
+    assert "WARNING: this checkout lacks commit" in before
+    assert "- this checkout lacks commit" in after
+    assert "lacks commit" not in await shop.up()

@@ -169,6 +169,16 @@ async def test_a_renamed_project_is_offered_the_data_of_production_and_of_stagin
 
 
 @story({"mount": "data"})
+async def test_a_staging_copy_is_not_told_to_take_the_name_that_its_file_has(user):
+    preview = f"compose --project-directory {user.operator._directory / 'shop'} -p staging up --dry-run"
+
+    assert "shop_data" not in await user.run(f"{preview} --pull=never")
+
+    await user.run("stack rm shop")
+    assert 'use "--project-name shop"' in await user.refusal(user.operator.command(f"{preview} --pull=never"))
+
+
+@story({"mount": "data"})
 async def test_an_old_checkout_is_told_of_the_newest_data_after_two_renames(user):
     await user.follow(way(await user.refusal(user.operator.up(mount="other")), "stop it"))
     await user.up(mount="other")

@@ -903,12 +903,15 @@ class PreviewLossesRequest(_message.Message):
     IS_PROJECT_FIELD_NUMBER: _builtins.int
     IS_ROLLBACK_FIELD_NUMBER: _builtins.int
     FOREIGN_SERVICE_NAMES_FIELD_NUMBER: _builtins.int
+    OVERRIDDEN_STACK_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     """Of a deployment. The stack's services that are named neither in `specs` nor below are orphans."""
     is_project: _builtins.bool
     """The stack is a Compose project, whose services share volumes on purpose."""
     is_rollback: _builtins.bool
     """The specs are rolled back to, so their rollback_config counts."""
+    overridden_stack: _builtins.str
+    """The name that the project's files give it, if the user has chosen another, as for a staging copy."""
     @_builtins.property
     def specs(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """A name that a service has means that service."""
@@ -941,10 +944,11 @@ class PreviewLossesRequest(_message.Message):
         is_project: _builtins.bool = ...,
         is_rollback: _builtins.bool = ...,
         foreign_service_names: _abc.Iterable[_builtins.str] | None = ...,
+        overridden_stack: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "overridden_stack", b"overridden_stack", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -147,6 +147,7 @@ class Deployment(_message.Message):
     NEEDS_FIELD_NUMBER: _builtins.int
     MUST_COMPLETE_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
+    VARIABLES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same for all its services, and when the same files are deployed again."""
     stack: _builtins.str
@@ -165,6 +166,10 @@ class Deployment(_message.Message):
     def needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of the services that it waits for."""
 
+    @_builtins.property
+    def variables(self) -> Global___DeployedVariables:
+        """Absent unless `compose up` of feature level 7 or later has made it."""
+
     def __init__(
         self,
         *,
@@ -176,11 +181,34 @@ class Deployment(_message.Message):
         needs: _abc.Iterable[_builtins.str] | None = ...,
         must_complete: _builtins.bool = ...,
         commit: _builtins.str = ...,
+        variables: Global___DeployedVariables | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["variables", b"variables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "id", b"id", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "id", b"id", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Deployment: _TypeAlias = Deployment  # noqa: Y015
+
+@_typing.final
+class DeployedVariables(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those that the project's files use, and that had a value. The values are not kept."""
+
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeployedVariables: _TypeAlias = DeployedVariables  # noqa: Y015

@@ -37,7 +37,7 @@ from swarmlet.rules.convergence.convergence import (
     failure_message,
 )
 from swarmlet.rules.convergence.slot_tasks import Key
-from swarmlet.rules.convergence.task_errors import state_of
+from swarmlet.rules.convergence.task_errors import format_failures, state_of
 from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.util.plurals import counted
 
@@ -133,10 +133,13 @@ class PendingService:
 class ServiceWaiter:
     """The services that one command waits for. Used as a context manager.
 
-    `see` is the command that shows their progress.
+    `see` is the command that shows their progress. `awaits_start` is that of `PortWaiter`.
     """
 
-    def __init__(self, client: Client, timeout: WaitTimeout | None, *, see: str) -> None:
+    def __init__(
+        self, client: Client, timeout: WaitTimeout | None, *, see: str, awaits_start: bool = False
+    ) -> None:
+        self._awaits_start = awaits_start
         self._client = client
         self._timeout = timeout or WaitTimeout()
         self._see = see
@@ -251,7 +254,15 @@ class ServiceWaiter:
             if status.gate or (is_first and not awaited.is_changed):
                 awaited.is_over = True
                 return REQUEUE_SECONDS
-            awaited.publication = PortWaiter(self._client, status.service, status.running_seconds)
+            awaited.publication = PortWaiter(
+                self._client, status.service, status.running_seconds, awaits_start=self._awaits_start
+            )
+        elif awaited.publication.is_starting and awaited.convergence.is_known:
+            troubles = awaited.convergence.evaluate(now).troubles
+            if troubles:
+                raise NotConverged(
+                    f"{format_failures(troubles)}\nService {awaited.name} has not listened yet"
+                )
         assert awaited.outlook is not None
         # Read once, since its thread may end at any time.
         awaited.is_over = awaited.outlook.is_over = awaited.publication.is_over

@@ -22,6 +22,8 @@ PUBLISHED_TIMEOUT_SECONDS = 15.0
 """How long a node may take until a published port reaches the tasks."""
 LISTENING_TIMEOUT_SECONDS = 5.0
 """How long tasks may take to listen on the target port, once all run."""
+STARTING_TIMEOUT_SECONDS = 30.0
+"""The same for a project's service without a health check, while it listens on none of its ports."""
 ROUTER_TIMEOUT_SECONDS = 120.0
 """How long the router may take to start; nodes may have to pull its image."""
 ROUTER_RETRY_SECONDS = 40.0
@@ -36,6 +38,7 @@ _ROUTER_REMEDY = (
     "Stop that program, or keep the router off that node: "
     "swarmlet swarm update --router-constraint-add node.hostname!=NODE"
 )
+_ADD_CHECK = "With a healthcheck, the command waits for a slow start, and fails if the program never works"
 _OF_TASKS = "unserved-port"
 _WARNINGS = (_OF_TASKS, "masqueraded-port")
 
@@ -44,9 +47,16 @@ class PortWaiter:
     """The answers of all nodes for one service, collected in a thread of its own.
 
     `running_seconds` is how long all tasks have been running: time in which they could start to listen.
+    With `awaits_start`, a program that does not listen yet gets more time.
     """
 
-    def __init__(self, client: Client, service: pb.Service, running_seconds: float) -> None:
+    def __init__(
+        self, client: Client, service: pb.Service, running_seconds: float, *, awaits_start: bool = False
+    ) -> None:
+        check = service.spec.task_template.container_spec.healthcheck.test
+        self._awaits_start = awaits_start and check[:1] in ([], ["NONE"])
+        self.is_starting = False
+        """Whether the program is waited for, since it listens on none of its ports."""
         self.missing = ""
         """What does not answer yet."""
         self.warnings: Sequence[str] = ()
@@ -104,8 +114,16 @@ class PortWaiter:
             faults, warnings = _send_request(client, service)
             unserved = [text for text, kind in warnings.items() if kind == _OF_TASKS]
             waited = time.monotonic() - began
-            if not faults and (not unserved or running_seconds + waited >= LISTENING_TIMEOUT_SECONDS):
-                self.warnings = [f"Warning: {text}" for text in warnings]
+            self.is_starting = self._awaits_start and len(unserved) >= len(service.spec.endpoint_spec.ports)
+            limit_seconds = STARTING_TIMEOUT_SECONDS if self.is_starting else LISTENING_TIMEOUT_SECONDS
+            if not faults and (not unserved or running_seconds + waited >= limit_seconds):
+                late = f"{limit_seconds:.0f} s after its start, " if self.is_starting else ""
+                advice = f". {_ADD_CHECK}" if self.is_starting else ""
+                self.warnings = [
+                    f"Warning: {late}{text}{advice}" if text in unserved else f"Warning: {text}"
+                    for text in warnings
+                ]
+                self.is_starting = False
                 return
             if faults and waited >= PUBLISHED_TIMEOUT_SECONDS:
                 raise CliError("\n".join([*faults, _SEE_STATUS]))

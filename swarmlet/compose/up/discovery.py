@@ -49,6 +49,9 @@ class Origin:
     profiles: Sequence[str]
     findings: Diagnostics
     has_implicit_override: bool = False
+    overridden_name: str = ""
+    """The name that the files or the folder give the project, if the user has given it another."""
+    is_named_after_folder: bool = False
 
     def is_set(self, variable: str) -> bool:
         return _is_true(self.variables, variable)
@@ -76,9 +79,30 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
         Source(os.path.relpath(path, cwd) if path.is_absolute() else "stdin", read_text(path, read_file))
         for path in paths
     ]
-    name = variables[_NAME_VARIABLE] = _name(options, sources, variables, directory)
+    given = options.project_name or variables.get(_NAME_VARIABLE, "")
+    try:
+        # With a copy, as the name may use a variable that is set below.
+        written = _written_name(sources, Variables({**variables}))
+    except ComposeError:
+        if not given:
+            raise
+        written = ""
+    own = written or _normalized(directory.name)
+    name = variables[_NAME_VARIABLE] = checked_name(given) or own
+    if not name:
+        raise ComposeError(f"the name of {directory} gives no project name: choose one with --project-name")
     profiles = options.profiles or _listed(variables.get("COMPOSE_PROFILES", ""), ",")
-    return Origin(name, directory, sources, variables, profiles, findings, is_implicit and len(paths) > 1)
+    return Origin(
+        name,
+        directory,
+        sources,
+        variables,
+        profiles,
+        findings,
+        has_implicit_override=is_implicit and len(paths) > 1,
+        overridden_name=own if own != name else "",
+        is_named_after_folder=not (given or written),
+    )
 
 
 def _is_true(variables: Mapping[str, str], name: str) -> bool:
@@ -127,9 +151,8 @@ def _default_files(start: Path) -> list[Path]:
     )
 
 
-def _name(options: Options, sources: Sequence[Source], variables: Variables, directory: Path) -> str:
-    if given := options.project_name or variables.get(_NAME_VARIABLE):
-        return checked_name(given)
+def _written_name(sources: Sequence[Source], variables: Variables) -> str:
+    """Returns the name in the files; empty if they have none. Raises ComposeError."""
     written = ""
     for source in sources:
         name = parse(source.text, source.name).content.get("name")
@@ -137,9 +160,7 @@ def _name(options: Options, sources: Sequence[Source], variables: Variables, dir
             written = substitute(name, variables) if name and isinstance(name, str) else written
         except (ValueError, RecursionError) as error:
             raise ComposeError(f"{source.name}: invalid name of the project: {error}") from None
-    if name := _normalized(written) or _normalized(directory.name):
-        return name
-    raise ComposeError(f"the name of {directory} gives no project name: choose one with --project-name")
+    return _normalized(written)
 
 
 def checked_name(name: str) -> str:

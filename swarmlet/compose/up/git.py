@@ -113,13 +113,10 @@ def lacks_commit(folder: Path, commit: str) -> bool:
 
     A commit that was amended or rebased in this checkout does not count.
     """
-    if not re.fullmatch("[0-9a-f]+", commit):
-        return False
     with suppress(GitFailed):
-        is_shallow = _word(folder, "rev-parse", "--is-shallow-repository") != "false"
         if not has_commit(folder, commit):
-            return not is_shallow
-        if is_shallow and not _word(folder, "merge-base", "HEAD", commit):
+            return not is_shallow(folder)
+        if is_shallow(folder) and not _word(folder, "merge-base", "HEAD", commit):
             return False
         if not _word(folder, "rev-list", "-n1", "--cherry-pick", "--right-only", f"HEAD...{commit}", "--"):
             return False
@@ -130,7 +127,13 @@ def lacks_commit(folder: Path, commit: str) -> bool:
 
 def has_commit(folder: Path, commit: str) -> bool:
     """Whether the repository has the commit, on any branch. Raises GitFailed."""
-    return bool(_word(folder, "rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"))
+    is_id = re.fullmatch("[0-9a-f]+", commit)
+    return bool(is_id and _word(folder, "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"))
+
+
+def is_shallow(folder: Path) -> bool:
+    """Whether the repository has only a part of its history. Raises GitFailed."""
+    return _word(folder, "rev-parse", "--is-shallow-repository") != "false"
 
 
 def _was_rewritten(folder: Path, commit: str) -> bool:

@@ -139,9 +139,10 @@ class _Reader(Reader):
         text = self._env_text(Path(file["path"]))
         project_variables = file.get("variables", self.variables)
         known = {**{key: value for key, value in earlier.items() if value is not None}, **project_variables}
-        if file.get("format") == "raw":
-            return raw_variables(text, known)
         variables = Variables(known, self.budget)
+        variables.lookups = self.variables.lookups
+        if file.get("format") == "raw":
+            return raw_variables(text, variables)
         found = add_dotenv(text, file["path"], variables, self.findings, known.keys())
         self.variables.missing.update(variables.missing)
         return found

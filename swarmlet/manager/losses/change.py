@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.pushed_images import is_pushed
+from swarmlet.rules.storage import Storage
 from swarmlet.store.tables import Tables
 
 
@@ -27,14 +30,10 @@ class Change:
             if service.spec.labels.get(STACK_LABEL) == request.stack and service.spec.name not in known
         }
         """Services of the stack that its files no longer have, whether they are removed or not."""
-        # A file does not say that a service was renamed: one name goes, and another comes. If both have the
-        # same image, the new service is taken for the old one's successor, and is expected to have its data.
-        by_image = {key: service for service in self.orphans.values() for key in _image_keys(service.spec)}
         self.renamed = {
-            spec.name: by_image[key]
+            spec.name: former
             for spec in request.specs
-            for key in _image_keys(spec)
-            if key in by_image and view.services.by_name(spec.name) is None
+            if view.services.by_name(spec.name) is None and (former := self._predecessor(spec))
         }
         """By the name of a new service, the orphan whose place it takes."""
 
@@ -42,6 +41,32 @@ class Change:
         """The specs of all services of the swarm, after the change."""
         stored = {s.spec.name: s.spec for s in self.view.services if s.spec.name not in self.removed}
         return list((stored | self.specs).values())
+
+    def _predecessor(self, spec: pb.ServiceSpec) -> pb.Service | None:
+        """Returns the orphan whose data the new service is expected to have.
+
+        A file does not say that a service was renamed: one name goes, and another comes with the same image.
+        But the services of an application often share their image, so their mounts and commands count too.
+        """
+        found = [each for each in self.orphans.values() if self._may_succeed(spec, each.spec)]
+        return max(
+            found,
+            key=lambda each: (_has_common_mount(spec, each.spec), is_same_program(spec, each.spec)),
+            default=None,
+        )
+
+    def _may_succeed(self, spec: pb.ServiceSpec, orphan: pb.ServiceSpec) -> bool:
+        if set(_image_keys(spec)).isdisjoint(_image_keys(orphan)):
+            return False
+        places = {each.place for each in _written(orphan)}
+        # Without mounts, the orphan may still have data in the volumes that its image declares.
+        if not places or _has_common_mount(spec, orphan):
+            return True
+        staying = (each for each in self.specs_after() if each.name not in self.orphans)
+        is_named = all(source for _, source in places)
+        if is_named and places <= {storage.place for each in staying for storage in _written(each)}:
+            return False
+        return is_same_program(spec, orphan) or bool(_written(spec))
 
 
 def is_stopped(spec: pb.ServiceSpec) -> bool:
@@ -54,6 +79,17 @@ def is_same_program(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     second = other.task_template.container_spec
     has_same_image = not set(_image_keys(one)).isdisjoint(_image_keys(other))
     return has_same_image and first.command == second.command and first.args == second.args
+
+
+def _written(spec: pb.ServiceSpec) -> list[Storage]:
+    mounts = spec.task_template.container_spec.mounts
+    return [Storage.of(each) for each in mounts if not each.read_only and each.type != pb.MOUNT_TYPE_TMPFS]
+
+
+def _has_common_mount(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    """Whether both write to the same volume or path, or to the same place in their containers."""
+    pairs = product(_written(one), _written(other))
+    return any(a.target == b.target or (a.source and a.place == b.place) for a, b in pairs)
 
 
 def _image_keys(spec: pb.ServiceSpec) -> list[str]:

@@ -94,7 +94,7 @@ def _judge(
     is_outdated = not is_new and _was_succeeded(view, name, claim)
     if is_unused and (lacks_data or is_outdated):
         return _refusal(change, spec, name, claim, project)
-    if is_new and (is_same_volume or is_unused):
+    if is_new and (is_same_volume or is_unused) and project != change.request.overridden_stack:
         return _warning(change, spec, name, claim.spec, project)
     return None
 
@@ -175,10 +175,16 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
 
 def _how_to_keep(change: Change, name: str, old_name: str, project: str) -> str:
     stack = change.request.stack
-    steps = [f'write "name: {project}" at the top of the file'] if project != stack else []
+    steps = [_how_to_name(change, project)] if project != stack else []
     if not _has_same_key(old_name, project, name, stack):
         steps.append("mount it as before")
     return ", and ".join(steps)
+
+
+def _how_to_name(change: Change, project: str) -> str:
+    if change.request.overridden_stack:
+        return f'use "--project-name {project}"'
+    return f'write "name: {project}" at the top of the file'
 
 
 def _warning(

@@ -15,11 +15,10 @@ from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.rules.storage import Storage, storages, written_paths
 from swarmlet.rules.volumes import is_path, written_volumes
-from swarmlet.rules.writers import allows_writers, second_writer_warning
+from swarmlet.rules.writers import allows_writers, second_writer_warning, several_writers_setting
 from swarmlet.stack.tasks import slot_of
 from swarmlet.store.volumes import data_storages
 
-_INTENDED = "say with --single-writer=false (single_writer: false below x-swarmlet) that this is intended"
 _RISK = "which can destroy a database"
 
 
@@ -73,7 +72,7 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
             for other in _other_writers(trial, task, path):
                 if other.name == spec.name and was_alone:
                     text = f"several tasks of service {spec.name} would write to {storage}, {_RISK}"
-                    yield _loss(spec, text, f"use one replica, or {_INTENDED}", has_data=has_data)
+                    yield _loss(spec, text, f"use one replica, or {_intended(spec)}", has_data=has_data)
                 elif other.name != spec.name and is_new and _excludes(change, spec, other, storage):
                     yield _two_services(change, spec, other, storage, has_data=has_data)
         yield None
@@ -118,7 +117,7 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     paths = {data.name for slot in outcome.slots for data in slot.data if is_path(data.name)} & kept
     for path in sorted(paths):
         text = f"with start-first, two tasks of service {spec.name} write to path {path} during an update"
-        yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_INTENDED}", has_data=True)
+        yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_intended(spec)}", has_data=True)
 
 
 def _volumes(change: Change, spec: pb.ServiceSpec) -> dict[str, Storage]:
@@ -155,12 +154,16 @@ def _two_services(
     change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage, *, has_data: bool
 ) -> pb.Loss:
     first, second = sorted((spec.name, other.name))
-    remedy = f"mount it read-only in one of them, or {_INTENDED}"
+    remedy = f"mount it read-only in one of them, or {_intended(spec)}"
     if other.name in change.orphans:
         flag = "--remove-orphans" if change.project else "--prune"
         remedy = f"the files no longer have {other.name}, and {flag} removes it first"
     text = f"services {first} and {second} would both write to {storage}, {_RISK}"
     return _loss(spec, text, remedy, has_data=has_data)
+
+
+def _intended(spec: pb.ServiceSpec) -> str:
+    return f"say that this is intended, with {several_writers_setting(spec)}"
 
 
 def _loss(spec: pb.ServiceSpec, text: str, remedy: str, *, has_data: bool) -> pb.Loss:

@@ -7,6 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.losses import restarted
 from swarmlet.dashboard.stacks import cluster_of
@@ -210,3 +211,25 @@ def test_a_rollback_that_undoes_a_rollback_says_so():
     _, (notice,) = rollback_target(web, [], None)
 
     assert "was a rollback, which this one undoes" in notice
+
+
+@pytest.mark.parametrize(
+    ("old_source", "command", "mounts", "is_renamed"),
+    [
+        ("data", "mail", [], False),
+        ("data", "resize", [], False),
+        ("cache", "mail", [], False),
+        ("cache", "resize", [], True),
+        ("cache", "other", [pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="new", target="/new")], True),
+        ("data", "other", [pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="new", target="/data")], True),
+    ],
+)
+def test_a_new_service_is_no_renamed_one_only_for_its_image(old_source, command, mounts, is_renamed):
+    web, new = with_mounts("web", VOLUME), with_mounts("new", *mounts)
+    old = with_mounts("old", pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=old_source, target="/data"))
+    for service, word in ((web, "serve"), (old, "resize"), (new, command)):
+        service.spec.labels[STACK_LABEL] = "shop"
+        service.spec.task_template.container_spec.MergeFrom(pb.ContainerSpec(image="app:1", args=[word]))
+    request = pb.PreviewLossesRequest(stack="shop", specs=[web.spec, new.spec])
+
+    assert bool(Change(make_store(a_cluster(), web, old).view, request).renamed) == is_renamed

@@ -8,35 +8,48 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.losses import Warnings
-from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose.up.discovery import Origin
-from swarmlet.compose.up.git import lacks_commit
-from swarmlet.stack.history import read_histories
+from swarmlet.compose.up.git import head_commit, lacks_commit
+from swarmlet.rules.notices import Notice
+from swarmlet.stack.history import ServiceHistory, read_histories
+
+_REMEDY = 'To keep them, get that commit, as with "git pull --no-rebase", and run "swarmlet compose up" again'
 
 
-def warn_if_behind(client: Client, origin: Origin, *, asks: bool) -> None:
-    """Raises CliError if a user at a terminal declines. An earlier commit may be meant, so scripts go on."""
-    deployed = _deployed_commit(client, origin.name)
-    if deployed and lacks_commit(origin.directory, deployed):
-        text = (
-            f"this checkout lacks commit {deployed[:12]}, which was deployed last, so its changes will be "
-            'undone. To keep them, run "git pull" first'
-        )
-        Warnings().give([one_line(text)], asks=asks)
+def check_commit(client: Client, origin: Origin, *, is_partial: bool, asks: bool = True) -> str:
+    """Warns if the checkout lacks the deployed commit, and returns the commit to record.
+
+    An earlier commit may be meant, so scripts go on. After a deployment of only a part, the rest still has
+    the missing commit, which then stays on record. Raises CliError if a user at a terminal declines.
+    """
+    head = head_commit(origin.directory)
+    deployed = deployed_commit(client, origin.name) if head else ""
+    if deployed in ("", head) or not lacks_commit(origin.directory, deployed):
+        return head
+    text = (
+        f"this checkout lacks commit {deployed[:12]}, which was deployed last, so its changes will be undone"
+    )
+    Warnings().confirm(Notice(text, _REMEDY), asks=asks)
+    return deployed if is_partial else head
 
 
-def _deployed_commit(client: Client, stack: str) -> str:
-    """Returns the commit of the last deployment; empty if that is unknown, or after a rollback."""
+def deployed_commit(client: Client, stack: str) -> str:
+    """Returns the commit of the last deployment that has one and was not undone; empty if there is none."""
     with suppress(CliError, SwarmletError):
-        histories = result_of(read_histories(cluster_of(client), stack))
-        revisions = (entry.revision for history in histories.values() for entry in history.entries)
-        deciding = (each for each in revisions if each.is_rollback or each.deployment.key)
-        last = max(deciding, key=lambda each: each.created_at.ToNanoseconds(), default=pb.ServiceRevision())
-        return last.deployment.commit if last.deployment.stack == stack else ""
+        histories = result_of(read_histories(cluster_of(client), stack)).values()
+        # The service that was changed last decides, since a rollback leaves migrations as they are.
+        last = max(histories, key=_last_change_ns)
+        known = (each.deployment for each in last.deployments if each.deployment.stack == stack)
+        return next((each.commit for each in known if each.commit), "")
     return ""
+
+
+def _last_change_ns(history: ServiceHistory) -> int:
+    revisions = (entry.revision for entry in history.entries)
+    deciding = (each for each in revisions if each.is_rollback or each.deployment.commit)
+    return max((each.created_at.ToNanoseconds() for each in deciding), default=0)

@@ -131,7 +131,7 @@ def translate_with(
         )
     except SwarmletError:
         application, translation = attempt(keys)
-    if lost := lost_variables(application, keys, swarm.services):
+    if lost := lost_variables(client, application, keys, swarm.services).emptied:
         raise CliError(f"they need variables that are not set here: {', '.join(lost)}")
     return application, translation, swarm
 

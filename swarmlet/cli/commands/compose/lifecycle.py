@@ -20,6 +20,7 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
+from swarmlet.cli.commands.compose.commits import check_commit
 from swarmlet.cli.commands.compose.edits import bring_files, warn_of_edits
 from swarmlet.cli.commands.compose.up import warn_of_stale_files
 from swarmlet.cli.commands.stack.deploy import carry_out
@@ -77,8 +78,11 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
     _check_timeout(given, services)
     brought = bring_files(client, services, starting, histories) if verb != "stop" else None
     plan, state = result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop"))
-    # With new files it is a deployment, which "compose rollback" undoes.
-    carry_out(client, replace(plan, is_deployment=brought is not None), state, given)
+    if brought is not None:
+        # With new files it is a deployment, which "compose rollback" undoes.
+        commit = check_commit(client, project.origin(), is_partial=True)
+        plan = replace(plan, stack=replace(plan.stack, commit=commit), is_deployment=True)
+    carry_out(client, plan, state, given)
     if brought is not None:
         warn_of_stale_files(client, starting, brought)
     fail_with(left)

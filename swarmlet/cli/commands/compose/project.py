@@ -29,7 +29,7 @@ def read(selected: Sequence[str], variables: Mapping[str, str] | None = None) ->
     """Reads the project, with `variables` beside those of the environment."""
     from swarmlet.compose.up.reader import read_application
 
-    return read_application(_origin(variables), _read_file, selected)
+    return read_application(origin(variables), _read_file, selected)
 
 
 def has_files() -> bool:
@@ -37,7 +37,7 @@ def has_files() -> bool:
     from swarmlet.compose.up.discovery import NoFiles
 
     try:
-        _origin()
+        origin()
     except SwarmletError as error:
         return not isinstance(error, NoFiles)
     return True
@@ -48,7 +48,7 @@ def name() -> str:
     from swarmlet.compose.up.discovery import checked_name
 
     given = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
-    return checked_name(given) if given else _origin().name
+    return checked_name(given) if given else origin().name
 
 
 def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service]:
@@ -95,7 +95,8 @@ def _options() -> Options:
     return Options(**group.params)
 
 
-def _origin(variables: Mapping[str, str] | None = None) -> Origin:
+def origin(variables: Mapping[str, str] | None = None) -> Origin:
+    """Finds what the project is read from. Raises SwarmletError."""
     from swarmlet.compose.up.discovery import discover
 
     return discover(_options(), {**os.environ, **(variables or {})}, Path.cwd(), _read_file)

@@ -27,6 +27,7 @@ from swarmlet.cli.commands.compose.edits import (
     with_ids,
 )
 from swarmlet.cli.commands.compose.lifecycle import change_state
+from swarmlet.cli.commands.compose.unset_variables import set_variables
 from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, warn_of_stale_files, with_only
 from swarmlet.cli.commands.service.exec import Connection, run_request
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
@@ -93,7 +94,7 @@ def _prepare(
     """
     application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
     attention.warn(project.warnings_of(application.project))
-    stack = replace(translation.stack, is_project=True)
+    stack = replace(translation.stack, is_project=True, set_variables=set_variables(application))
     stack = replace(stack, resolutions={}) if given["pull"] else stack
     flags = {
         "allow_data_loss": given["allow_data_loss"],

@@ -1,7 +1,8 @@
 """Finds the variables that are not set on this computer, although deployed services have values for them.
 
 With Docker Compose, `.env` lies on the server. Here every checkout needs it, and a fresh clone would replace
-production's passwords by empty texts.
+production's passwords by empty texts. So each deployment records which variables had a value. One that is
+not set now is lost to a service if giving it a value would change anything about that service.
 """
 
 from __future__ import annotations
@@ -10,38 +11,112 @@ import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
+from swarmlet.cli.errors import DaemonError
+from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.compose.schema import EXTENSION
+from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
+from swarmlet.stack.history import read_histories
 
 _MARK = "81726354{:04}"
 """Stands for the variable of that number. Digits are valid in most places."""
 _MARKS = re.compile(r"81726354(\d{4})")
+_SECTIONS = ("configs", "networks", "secrets", "volumes")
+
+
+class LostVariables(NamedTuple):
+    emptied: list[str]
+    defaulted: dict[str, set[str]]
+    """By service, those that get a default of the files. It may be the value that they had."""
+
+
+def set_variables(application: Application) -> list[str]:
+    """Returns the names that a deployment records."""
+    lookups = application.project.variables.lookups
+    return sorted(lookups.filled - lookups.unset)
 
 
 def lost_variables(
-    application: Application, keys: Collection[str], services: Sequence[pb.Service]
-) -> list[str]:
-    """Returns the names of those that the services with these keys use. Raises SwarmletError."""
-    declared = application.project.section("services")
-    environments = (declared[key].get("environment", {}) for key in keys)
-    passed_on = {name for environment in environments for name, value in environment.items() if value is None}
-    unset = sorted({*application.project.variables.missing, *passed_on})
+    client: Client, application: Application, keys: Collection[str], services: Sequence[pb.Service]
+) -> LostVariables:
+    """Returns those that the services with these keys use. Raises SwarmletError and CliError."""
+    stack, lookups = application.origin.name, application.project.variables.lookups
     specs = {service.spec.name: service.spec for service in services}
-    if not unset or not specs:
-        return []
-    # Reading the files again with a mark for each variable shows where its value would be.
+    deployed = {key: specs[service_name(stack, key)] for key in keys if service_name(stack, key) in specs}
+    if not lookups.unset or not deployed:
+        return LostVariables([], {})
+    records = _records(client, stack)
+    recorded = {key: records[spec.name] for key, spec in deployed.items() if spec.name in records}
+    unrecorded = {key: spec for key, spec in deployed.items() if key not in recorded}
+    emptied = _seen_in_specs(unrecorded, sorted(lookups.without_default))
+    defaulted: dict[str, set[str]] = {}
+    suspects = lookups.unset.intersection(name for names in recorded.values() for name in names)
+    present = _definitions(recorded, {}) if suspects else {}
+    for name in suspects:
+        marked = _definitions(recorded, {name: _MARK.format(0)})
+        for key in (key for key in recorded if name in recorded[key] and marked.get(key) != present.get(key)):
+            (emptied if name in lookups.without_default else defaulted.setdefault(key, set())).add(name)
+    return LostVariables(sorted(emptied), defaulted)
+
+
+def _records(client: Client, stack: str) -> dict[str, Collection[str]]:
+    """By service, the variables that had a value, if a deployment has recorded them."""
+    found: dict[str, Collection[str]] = {}
+    # A swarm of an old feature level has no history.
+    with suppress(FailedPrecondition, DaemonError):
+        for name, history in result_of(read_histories(cluster_of(client), stack)).items():
+            for deployment in (each.deployment for each in reversed(history.deployments)):
+                if deployment.HasField("variables"):
+                    found[name] = deployment.variables.names
+    return found
+
+
+def _definitions(keys: Collection[str], variables: Mapping[str, str]) -> dict[str, object]:
+    """Reads the files with these variables too. Returns each service, with the objects that it names.
+
+    Returns none if the files cannot be read so, as when a variable is a part of the name of another file.
+    """
+    try:
+        found = project.read([*keys], variables).project
+    except SwarmletError:
+        return {}
+    definitions: dict[str, object] = {}
+    for key, service in found.section("services").items():
+        names = {DEFAULT_NETWORK, *_words(service)}
+        objects = [each for kind in _SECTIONS for name, each in found.section(kind).items() if name in names]
+        definitions[key] = service, objects, found.section(EXTENSION)
+    return definitions
+
+
+def _words(value: object) -> Iterator[str]:
+    """Yields all keys and texts in the value."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.items() if isinstance(value, Mapping) else value:
+            yield from _words(item)
+
+
+# ---- services without a record, which release 0.5 or an earlier one has deployed
+
+
+def _seen_in_specs(specs: Mapping[str, pb.ServiceSpec], unset: Sequence[str]) -> set[str]:
+    """Returns the variables in whose places the deployed variables, mounts and commands have a text."""
+    if not specs or not unset:
+        return set()
     marks = {name: _MARK.format(number) for number, name in enumerate(unset)}
-    marked = project.read([*keys], marks).project.section("services")
-    lost = set()
-    for key in keys:
-        if spec := specs.get(service_name(application.origin.name, key)):
-            for pattern, deployed in _texts(marked[key], spec.task_template.container_spec):
-                lost |= {unset[number] for number in _filled_marks(pattern, deployed)}
-    return sorted(lost)
+    marked = project.read([*specs], marks).project.section("services")
+    pairs = (
+        pair for key, spec in specs.items() for pair in _texts(marked[key], spec.task_template.container_spec)
+    )
+    return {unset[number] for pair in pairs for number in _filled_marks(*pair)}
 
 
 def _texts(service: Mapping[str, Any], container: pb.ContainerSpec) -> Iterator[tuple[str, str]]:

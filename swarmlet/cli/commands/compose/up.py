@@ -12,14 +12,14 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
-from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli import attention
 from swarmlet.cli.client import Client
-from swarmlet.cli.commands.compose.commits import warn_if_behind
+from swarmlet.cli.commands.compose.commits import check_commit
+from swarmlet.cli.commands.compose.other_checkouts import other_checkouts
 from swarmlet.cli.commands.compose.owners import ask_for_owners, warn_of_unowned
 from swarmlet.cli.commands.compose.project import warnings_of
-from swarmlet.cli.commands.compose.unset_variables import lost_variables
+from swarmlet.cli.commands.compose.unset_variables import LostVariables, lost_variables, set_variables
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.losses import Warnings
@@ -29,8 +29,6 @@ from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import Deployed, find_deployed
-from swarmlet.compose.up.git import head_commit
-from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.stale_files import stale_file_notices
 from swarmlet.compose.up.translation import Translation, translate, with_builds
@@ -57,7 +55,7 @@ def deploy_project(
     names = [source.name for source in origin.sources]
     click.echo(one_line(f"Reading {', '.join(names)}"), err=True)
     if origin.has_implicit_override:
-        remedy = f'If it is for development, use "-f {names[0]}"'
+        remedy = f'If it is for development, use "-f {names[0]}". Otherwise name both files with -f'
         attention.add([Notice(f"{names[1]} is deployed too", remedy, is_destructive=True)])
     try:
         application.project.findings.check()
@@ -84,22 +82,19 @@ def deploy_project(
             translation = translated()
     finally:
         attention.warn(warnings_of(application.project))
+    asks = not given["dry_run"]
     stack = replace(translation.stack, resolutions={}) if given["pull"] else translation.stack
     stack = with_only(stack, keys) if keys and given["no_deps"] else stack
-    if lost := lost_variables(application, stack.services, services):
-        raise CliError(
-            f"the deployed services have values for {', '.join(lost)}, which would be emptied. Bring the "
-            f'.env file that the project was deployed with, or write "{lost[0]}=" there for an empty value. '
-            "Nothing was changed"
-        )
+    lost = lost_variables(client, application, stack.services, services)
+    _refuse_emptied(lost)
     attention.add([*translation.checkout_notices, *translation.notices_of(stack.services)])
     warn_of_unowned(application, translation.proposal)
     translation.check_volumes(stack.services, allows_loss=given["allow_data_loss"])
     stack = with_builds(stack, application, stack.services)
     if translation.ignored:
         warn([f"Ignoring options that have no meaning on several hosts: {', '.join(translation.ignored)}"])
-    if not services and origin.name == origin.directory.name.lower():
-        attention.warn(_same_projects(client, stack))
+    if not services and origin.is_named_after_folder:
+        attention.add(other_checkouts(client, origin, stack))
     prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
     known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
     orphans = sorted({service.spec.name for service in services} - known)
@@ -111,10 +106,15 @@ def deploy_project(
         "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
         "detach": given["detach"] and not given["wait"],
     }
-    stack = replace(stack, is_project=True, commit=head_commit(origin.directory))
-    if services and stack.commit:
-        warn_if_behind(client, origin, asks=not given["dry_run"])
+    stack = replace(
+        stack,
+        is_project=True,
+        commit=check_commit(client, origin, is_partial=bool(keys), asks=asks),
+        set_variables=set_variables(application),
+        overridden_name=origin.overridden_name,
+    )
     plan, state = plan_stack(client, stack, {**given, **flags})
+    _confirm_defaults(lost, plan, asks=asks)
     # The plan's specs have the platforms of their images.
     networks = [*state.networks.values(), *(pb.Network(id=each.name, spec=each) for each in plan.networks)]
     claims = plan_claims(
@@ -132,16 +132,22 @@ def deploy_project(
     warn_of_stale_files(client, list(stack.services.values()), translation)
 
 
-def _same_projects(client: Client, stack: Stack) -> Iterator[str]:
-    """Yields a hint for each deployed project with these services: this may be another checkout of it."""
-    deployed = client.find(pb.Service)
-    names = {service.spec.name for service in deployed}
-    for other in sorted({service.spec.labels.get(STACK_LABEL, "") for service in deployed} - {""}):
-        if all(service_name(other, key) in names for key in stack.services):
-            yield (
-                f"Project {stack.name} is new, and named after its folder. If you meant project {other}, "
-                f'which has the same services, write "name: {other}" at the top of the file'
-            )
+def _refuse_emptied(lost: LostVariables) -> None:
+    if lost.emptied:
+        raise CliError(
+            f"the deployed services have values for {', '.join(lost.emptied)}, which would be emptied. Bring "
+            f'the .env file that the project was deployed with, or write "{lost.emptied[0]}=" there for an '
+            "empty value. Nothing was changed"
+        )
+
+
+def _confirm_defaults(lost: LostVariables, plan: Plan, *, asks: bool) -> None:
+    """Raises CliError if a user declines that a default takes the place of a deployed value."""
+    changes = (change for change in plan.services if change.is_changed)
+    if names := sorted({name for change in changes for name in lost.defaulted.get(change.key, ())}):
+        text = f"the deployed services have values for {', '.join(names)}, which the files' defaults replace"
+        remedy = 'To keep them, set them as before, such as in .env, and run "swarmlet compose up" again'
+        Warnings().confirm(Notice(text, remedy), asks=asks)
 
 
 def warn_of_stale_files(client: Client, specs: Sequence[pb.ServiceSpec], translation: Translation) -> None:
@@ -185,7 +191,8 @@ def news(plan: Plan, mounts: Sequence[str], *, is_complete: bool = False) -> Ite
         for line in (each for each in mounts if each.startswith(f"{change.key}: ")):
             if not any(text in line for text in same):
                 yield f"Mount of {line}"
-        if ports := ingress_ports(spec.endpoint_spec.ports):
+        ports = ingress_ports(spec.endpoint_spec.ports)
+        if ports and ports != ingress_ports(before.endpoint_spec.ports):
             yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
 
 

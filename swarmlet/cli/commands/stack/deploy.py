@@ -86,7 +86,8 @@ def carry_out(
         click.echo(f"Claiming {describe_claimed(name)} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
     see = f"stack ps {stack.name}"
-    with may_be_left(see), ServiceWaiter(client, given["wait_timeout"], see=see) as waiting:
+    waiting = ServiceWaiter(client, given["wait_timeout"], see=see, awaits_start=stack.is_project)
+    with may_be_left(see), waiting:
         progress = _Terminal(client, plan, waiting, given)
         deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
