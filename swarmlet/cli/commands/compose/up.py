@@ -61,11 +61,7 @@ def deploy_project(
         application.project.findings.check()
         if not selected:
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
-        for key, _, count in (text.partition("=") for text in given["scale"]):
-            if key not in selected or not count.isdecimal():
-                raise CliError(f"--scale takes SERVICE=NUM, with one of {', '.join(selected)}")
-            selected[key].pop("scale", None)
-            selected[key]["deploy"] = {**selected[key].get("deploy", {}), "replicas": int(count)}
+        _scale(selected, given["scale"])
         client = options.connect()
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
         changing = keys if keys and given["no_deps"] else [*selected]
@@ -96,11 +92,8 @@ def deploy_project(
     if not services and origin.is_named_after_folder:
         attention.add(other_checkouts(client, origin, stack))
     prune = given["remove_orphans"] or origin.is_set("COMPOSE_REMOVE_ORPHANS")
-    known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
-    orphans = sorted({service.spec.name for service in services} - known)
-    if orphans and not prune and not origin.is_set("COMPOSE_IGNORE_ORPHANS"):
-        text = f"Found orphan services ({', '.join(orphans)}) for this project"
-        attention.add([Notice(text, "--remove-orphans removes them")])
+    if not prune and not origin.is_set("COMPOSE_IGNORE_ORPHANS"):
+        _note_orphans(stack, services)
     flags = {
         "prune": prune,
         "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
@@ -130,6 +123,22 @@ def deploy_project(
         click.echo(one_line(line), err=bool(given["template"]))
     carry_out(client, plan, state, {**given, **flags}, claims.items())
     warn_of_stale_files(client, list(stack.services.values()), translation)
+
+
+def _scale(services: Mapping[str, Any], flags: Sequence[str]) -> None:
+    """Gives the services of the files the replicas of --scale."""
+    for key, _, count in (text.partition("=") for text in flags):
+        if key not in services or not count.isdecimal():
+            raise CliError(f"--scale takes SERVICE=NUM, with one of {', '.join(services)}")
+        services[key].pop("scale", None)
+        services[key]["deploy"] = {**services[key].get("deploy", {}), "replicas": int(count)}
+
+
+def _note_orphans(stack: Stack, deployed: Sequence[pb.Service]) -> None:
+    known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
+    if orphans := sorted({service.spec.name for service in deployed} - known):
+        text = f"Found orphan services ({', '.join(orphans)}) for this project"
+        attention.add([Notice(text, "--remove-orphans removes them")])
 
 
 def _refuse_emptied(lost: LostVariables) -> None:
@@ -176,7 +185,7 @@ def read_swarm(client: Client, name: str) -> Swarm:
 
 
 def news(plan: Plan, mounts: Sequence[str], *, is_complete: bool = False) -> Iterator[str]:
-    """Yields the lines of the mounts that change, or else of all; and the ports that nodes open."""
+    """Yields the lines of the mounts and ports that change, or with `is_complete` of all."""
 
     def at(spec: pb.ServiceSpec, target: str) -> list[object]:
         container = spec.task_template.container_spec
