@@ -30,6 +30,7 @@ from swarmlet.rules.backups.jobs import (
     rehearsal_job,
     service_id_of,
 )
+from swarmlet.rules.error_redaction import redact_error
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
@@ -186,7 +187,14 @@ def _finish(
             has_failed = isinstance(outcome, SwarmletError)
             status.next_run.FromDatetime(now + (REHEARSAL_RETRY_DELAY if has_failed else REHEARSAL_PERIOD))
         if isinstance(outcome, SwarmletError):
-            status.error = outcome.message[:ERROR_LENGTH_MAX]
+            spec = (tx.view.services.get(service_id_of(key)) or pb.Service()).spec
+            error = redact_error(
+                outcome.message,
+                spec.task_template.container_spec,
+                scripts=[spec.backup.command, spec.backup.restore_command],
+                names=[spec.name, spec.backup.database],
+            )
+            status.error = error[:ERROR_LENGTH_MAX]
             is_locked = isinstance(outcome, ResticError) and outcome.exit_code == LOCKED
             if is_locked or isinstance(outcome, TransientError):
                 queue_run(status, now + RETRY_DELAY)

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.rules.error_redaction import redact_error
 from swarmlet.store.tables import Table
 
 FIRST_MESSAGES = ("hello", "not_ready", "copy", "indirect_heartbeat")
@@ -75,7 +76,10 @@ def valid_usage(report: pb.UsageReport) -> list[pb.TaskUsage]:
 
 
 def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.TaskStatusUpdate]:
-    """The updates of known tasks with known states, with their texts cut. Raises InvalidArgument."""
+    """The updates of known tasks with known states, with their texts cut and redacted.
+
+    Raises InvalidArgument.
+    """
     if len(report.updates) > UPDATES_MAX:
         raise InvalidArgument(f"a report of more than {UPDATES_MAX} tasks")
     known = []
@@ -84,7 +88,10 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
         if task is None or status.state not in _TASK_STATES:
             continue
         status.message = status.message[:TEXT_LENGTH_MAX]
-        status.err = status.err[:TEXT_LENGTH_MAX]
+        error = redact_error(
+            status.err[:TEXT_LENGTH_MAX], task.spec.container_spec, names=[task.service_name]
+        )
+        status.err = error[:TEXT_LENGTH_MAX]
         status.wait_reason = status.wait_reason[:TEXT_LENGTH_MAX]
         status.output = status.output[-TEXT_LENGTH_MAX:]
         _check_size("the status of a task", update, STATUS_BYTES_MAX + 4 * task.endpoint.ByteSize())

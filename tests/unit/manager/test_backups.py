@@ -422,6 +422,14 @@ async def test_failed_rehearsal_is_a_problem_unless_no_node_had_room(outcome, is
     assert problems(a_cluster(spec=pb.ClusterSpec(backup=CONFIG)), service) == expected
 
 
+async def test_error_of_a_job_is_stored_without_the_command_that_it_quotes():
+    service = queued(database="mysql", restore_command="mysql -phunter2 (")
+
+    service = await service_after_its_jobs(service, FailedPrecondition("line 1: `mysql -phunter2 ('"))
+
+    assert service.rehearsal_status.error == "line 1: `mysql ********'"
+
+
 # ---- the dashboard
 
 

@@ -41,6 +41,17 @@ def test_the_error_of_a_task_is_cut_because_programs_write_it() -> None:
     assert len(update.status.err) == validation.TEXT_LENGTH_MAX
 
 
+def test_the_error_of_a_task_is_stored_without_the_arguments_that_it_quotes() -> None:
+    task = a_task(a_service())
+    task.spec.container_spec.command[:] = ["redis-server --requirepass hunter2"]
+    report = pb.StatusReport()
+    report.updates.add(task_id=task.id, status={"err": '"redis-server --requirepass hunter2": not found'})
+
+    (update,) = validation.valid_updates(report, make_store(task).view.tasks)
+
+    assert update.status.err == '"redis-server ********": not found'
+
+
 async def test_a_task_may_publish_thousands_of_ports() -> None:
     service = a_service()
     task = a_task(service, node_id="n1", state=pb.TASK_STATE_STARTING)

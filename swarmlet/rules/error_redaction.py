@@ -1,0 +1,136 @@
+"""Takes a container's commands and variables out of an error that quotes them. Pure.
+
+An engine quotes a command that it cannot start, and a shell the line that it cannot parse. Errors reach
+viewers, events and webhooks, which must not see such text: it may have a password. So the leader removes it
+before it stores an error, whichever version the node has. A program's name stays: it is the usual cause.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from typing import NamedTuple
+
+from swarmlet.api import pb
+
+MASK = "********"
+_VALUE_LENGTH_MIN = 8
+"""Of a value that is looked for by itself. Shorter ones, like `true`, are part of errors by chance."""
+_PART_LENGTH_MIN = 4
+"""Of a value with the name before it, and of what is left of a value where an error was cut."""
+_CUT = "..."
+# Programs quote with escapes, also twice, and put several lines on one. So texts are compared without these.
+_IGNORED = re.compile(
+    r"\\++(?:x[0-9a-f]{2}|u[0-9a-f]{4}|[abfnrtv])?|[\s\x00-\x1f\x7f\u200b-\u200f\u2060\ufeff]"
+)
+_NAME = r"[\w./][\w./+-]*+|--[\w-]++"
+_PROGRAM = re.compile(_NAME)
+_SHOWN_START = re.compile(rf"\s*+(?:{_NAME})(?:\s++|=)")
+_TEMPLATE = re.compile(r"\{\{[^{}]*+\}\}")
+_URL_PASSWORD = re.compile(r"(://[^\s:/@]*+:)[^\s/@]++(?=@)")
+
+
+class _Text(NamedTuple):
+    shown: str
+    """Its beginning: the name of a program, an option or a variable."""
+    hidden: str
+    mask: str = MASK
+
+
+def redact_error(
+    error: str, container: pb.ContainerSpec, *, scripts: Iterable[str] = (), names: Iterable[str] = ()
+) -> str:
+    """Returns the error with masks for what it quotes of the container's spec, or of scripts that run there.
+
+    `names`, such as the service's, are never masked.
+    """
+    if not error:
+        return error
+    mounts = (path for mount in container.mounts for path in (mount.source, mount.target))
+    # Viewers see these anyway. To hide the image `postgres:17` would give the password `postgres` away.
+    public = "\0".join((*names, container.image, container.user, container.dir, container.hostname, *mounts))
+    quoting = _Error(error)
+    spans = [
+        (start, -end, text.mask)
+        for text in _texts(container, scripts)
+        if text.shown or text.hidden not in public
+        for start, end in quoting.find(text)
+    ]
+    parts = []
+    position = 0
+    # Of two that begin together, the longer one counts.
+    for start, negated_end, mask in sorted(spans):
+        if start >= position:
+            parts += [error[position:start], mask]
+        position = max(position, -negated_end)
+    return _URL_PASSWORD.sub(rf"\1{MASK}", "".join([*parts, error[position:]]))
+
+
+def _texts(container: pb.ContainerSpec, scripts: Iterable[str]) -> Iterator[_Text]:
+    for variable in container.env:
+        name, _, value = variable.partition("=")
+        yield from _parts(f"{name}=", value)
+        yield from _parts("", value, f"${name}")
+    program = [*container.command, *container.args]
+    check = container.healthcheck.test[1:]
+    for words in (program, check, *([script] for script in scripts)):
+        for word in words[1:] if words and _PROGRAM.fullmatch(words[0]) else words:
+            for line in {word, *word.splitlines()}:
+                shown = found[0] if (found := _SHOWN_START.match(line)) else ""
+                yield from _parts(shown, line.removeprefix(shown))
+
+
+def _parts(shown: str, hidden: str, mask: str = MASK) -> Iterator[_Text]:
+    """Yields the text between its templates: only the node knows what those stand for."""
+    first, *others = _TEMPLATE.split(hidden)
+    yield _Text(shown, first, mask)
+    yield from (_Text("", other, mask) for other in others)
+
+
+class _Error:
+    """Finds texts in an error, however they are quoted."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._compact = _IGNORED.sub("", text)
+
+    def find(self, text: _Text) -> Iterator[tuple[int, int]]:
+        """Yields where the error has the hidden part of the text."""
+        shown = _IGNORED.sub("", text.shown)
+        whole = shown + _IGNORED.sub("", text.hidden)
+        if len(whole) < (_PART_LENGTH_MIN if shown else _VALUE_LENGTH_MIN):
+            return
+        for start, end in self._occurrences(whole, len(shown)):
+            if start >= end:
+                continue
+            # A short text counts only as a word of its own.
+            after = self._positions[end - 1] + 1
+            if len(whole) >= _VALUE_LENGTH_MIN or not self._text[after : after + 1].isalnum():
+                yield self._positions[start], after
+
+    def _occurrences(self, whole: str, shown_length: int) -> Iterator[tuple[int, int]]:
+        """Yields places in the compact error: of the whole text, and of what a cut has left of it."""
+        compact = self._compact
+        for start in _find_all(compact, whole[:_PART_LENGTH_MIN]):
+            quoted = compact[start : start + len(whole)]
+            if quoted == whole or (len(quoted) >= _VALUE_LENGTH_MIN and whole.startswith(quoted)):
+                yield start + shown_length, start + len(quoted)
+        if _CUT in compact:
+            start = compact.index(_CUT) + len(_CUT)
+            for last in _find_all(compact, whole[-_PART_LENGTH_MIN:]):
+                end = last + _PART_LENGTH_MIN
+                if last >= start and end - start < len(whole) and whole.endswith(compact[start:end]):
+                    yield start, end
+
+    @cached_property
+    def _positions(self) -> list[int]:
+        """For each character of the compact error, its place in the error."""
+        ignored = {place for found in _IGNORED.finditer(self._text) for place in range(*found.span())}
+        return [place for place in range(len(self._text)) if place not in ignored]
+
+
+def _find_all(text: str, part: str) -> Iterator[int]:
+    place = -1
+    while (place := text.find(part, place + 1)) >= 0:
+        yield place
