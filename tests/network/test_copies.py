@@ -184,7 +184,7 @@ def test_the_original_is_never_the_target_of_a_copy(shop):
         assert "is the one that was backed up" in shop.shell(
             f"swarmlet volume restore --into {words}", fails=True
         )
-    assert "its image has no mariadb" in shop.shell(
+    assert "a dump of PostgreSQL, which cannot be loaded into MariaDB" in shop.shell(
         "swarmlet volume restore --database mariadb --into staging_db shop_data", fails=True
     )
 

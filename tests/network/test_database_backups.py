@@ -1,5 +1,9 @@
 """`database:` backups, their restores and rehearsals, with the real servers on one host."""
 
+import base64
+import codecs
+import shlex
+import subprocess
 import threading
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -78,10 +82,10 @@ class Database:
         self.wait_until_ready()
         return output
 
-    def refused_restore(self):
+    def refused_restore(self, *words, **options):
         """Returns the error, and checks that nothing has changed."""
         before = self.site.lab.tasks("db")[0]["ID"], self.volumes()
-        output = self.run("volume", "restore", "data", fails=True)
+        output = self.run("volume", "restore", *(words or ["data"]), fails=True, **options)
         assert (self.site.lab.tasks("db")[0]["ID"], self.volumes()) == before
         return output
 
@@ -251,9 +255,9 @@ def test_a_rehearsal_fails_for_a_truncated_dump_and_an_empty_one(site, tmp_path)
         dump = (tmp_path / "dump").read_bytes()
         assert dump.startswith(b"-- WARNING: ") and dump.endswith(site.saved("/db.dump"))
 
-        for content in (dump[: dump.index(b"\n250\t50\n") + 1], b"\n"):
+        for content, cause in ((b"\n", "is empty"), (dump[: dump.index(b"\n250\t50\n") + 1], "is truncated")):
             db.plant_dump(content)
-            assert "is truncated" in db.run("backup", "verify", "db", fails=True)
+            assert cause in db.run("backup", "verify", "db", fails=True)
         assert "is truncated" in db.refused_restore()
         assert site.job("db")["State"] == "rehearsal failed"
 
@@ -261,6 +265,73 @@ def test_a_rehearsal_fails_for_a_truncated_dump_and_an_empty_one(site, tmp_path)
         db.run("backup", "now", "db")
         assert "holds no data" in db.run("backup", "verify", "db", fails=True)
         assert db.volumes() == ["data"]
+
+
+def as_notepad_saves_it(dump):
+    return codecs.BOM_UTF8 + dump.replace(b"\n", b"\r\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "dump_command", "client", "other"),
+    [
+        ("postgres", "pg_dump -U boss --clean --if-exists shop", "psql -U boss -d shop", "MariaDB"),
+        ("mariadb", "mariadb-dump -uapp -pfirst shop", "mariadb -uapp -pfirst shop", "PostgreSQL"),
+    ],
+    ids=["postgres", "mariadb"],
+)
+def test_a_file_is_loaded_whole_or_refused_with_its_cause(site, tmp_path, name, dump_command, client, other):
+    file = tmp_path / "dump"
+
+    def from_file(content, *flags):
+        file.write_bytes(content)
+        return "--file", str(file), *flags, "db"
+
+    with deployed(site, name) as db:
+        plain = db.run("service", "exec", "db", *dump_command.split()).encode()
+        db.run("backup", "now", "db")
+        db.run("backup", "export", "--output", str(file), "db")
+        site.wait_until_idle()
+        exported = file.read_bytes()
+        cut = plain[: plain.rindex(b"\n", 0, len(plain) // 2) + 1].decode()
+
+        assert "is empty" in db.refused_restore("--file", "-", "--command", client, "db", stdin="")
+        assert "is truncated" in db.refused_restore("--file", "-", "--command", client, "db", stdin=cut)
+        error = db.refused_restore(*from_file(exported, "--database", other.lower().removesuffix("ql")))
+        assert "PostgreSQL" in error and "MariaDB" in error
+        error = db.refused_restore(*from_file(exported.decode().replace("\n", "\r\n").encode("utf-16")))
+        converted = subprocess.check_output([*error.split('"')[-2].split(), file])
+
+        by_command = (as_notepad_saves_it(plain), "--command", client)
+        for given in ((converted,), by_command):
+            db.sql("DELETE FROM orders; UPDATE users SET name = ''")
+            assert "is restored" in db.run("volume", "restore", *from_file(*given))
+            db.wait_until_ready()
+            assert db.sql("SELECT COUNT(*) FROM orders") == "500"
+            assert db.sql("SELECT name FROM users WHERE id = 1") == TEXT.replace("''", "'")
+
+
+def test_an_archive_of_pg_dump_is_refused_with_the_command_that_loads_it(site, tmp_path):
+    with deployed(site, "postgres") as db:
+        archive = db.run("service", "exec", "db", "sh", "-c", "pg_dump -U boss -Fc shop | base64")
+        (tmp_path / "dump").write_bytes(base64.b64decode(archive))
+        db.sql("DELETE FROM orders")
+
+        error = db.refused_restore("--file", str(tmp_path / "dump"), "db")
+
+        advice = next(line for line in error.splitlines() if line.lstrip().startswith("--command"))
+        db.run("volume", "restore", "--file", str(tmp_path / "dump"), *shlex.split(advice), "db")
+        db.wait_until_ready()
+        assert db.sql("SELECT COUNT(*) FROM orders") == "500"
+
+
+def test_only_a_database_s_files_replace_those_of_a_database(site):
+    with deployed(site, "postgres") as db:
+        site.serve("uploads")
+        site.back_up("uploads")
+        try:
+            assert "has no files of a database" in db.refused_restore("--into", "db", "uploads")
+        finally:
+            site.lab.swarmlet("service", "rm", "uploads")
 
 
 def test_a_volume_that_is_mounted_too_high_fails_at_every_step(site):

@@ -18,6 +18,7 @@ from swarmlet.rules.backups.databases import (
     in_shell,
     reported_warnings,
 )
+from swarmlet.rules.backups.dump_formats import DumpReader
 from swarmlet.rules.backups.dump_text import DumpContents, leading_comments
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
@@ -347,6 +348,33 @@ def test_the_name_of_a_database_is_no_option(new_server, name):
     contents = DumpContents(name)
     contents.feed(dump)
     assert [table.rows for table in contents.tables] == [1] and b"USE `--no-data`" in dump
+
+
+def read(dump):
+    reader = DumpReader(dump)
+    return reader, b"".join(reader.take(dump[start : start + 97]) for start in range(0, len(dump), 97))
+
+
+@pytest.mark.parametrize(
+    ("name", "title", "commands"),
+    [
+        ("postgres", "PostgreSQL", ["pg_dumpall", "pg_dump template1", "pg_dump --inserts -v template1"]),
+        ("postgres18", "PostgreSQL", ["pg_dumpall", "pg_dump template1"]),
+        ("mariadb", "MariaDB", ["mariadb-dump shop", "mariadb-dump --skip-opt --all-databases"]),
+        ("mysql", "MySQL", ["mysqldump shop"]),
+    ],
+)
+def test_real_dumps_are_recognized_and_so_is_a_cut_before_their_last_row(new_server, name, title, commands):
+    server = new_server(name)
+    server.sql(f"CREATE TABLE {'' if server.kind == 'postgres' else 'shop.'}notes AS SELECT 'last row' AS n")
+    login = {"PGUSER": server.admin, "PGPASSWORD": server.password, "MYSQL_PWD": server.password}
+
+    for dump in (server.script("dump"), *(server.run(*each.split(), **login) for each in commands)):
+        reader, passed = read(b"\xef\xbb\xbf" + dump.replace(b"\n", b"\r\n"))
+
+        assert (reader.database, reader.is_truncated, reader.has_no_table) == (title, False, False)
+        assert passed == dump
+        assert read(dump[: dump.rindex(b"\n", 0, dump.index(b"last row")) + 1])[0].is_truncated
 
 
 def test_dumps_with_and_without_accounts_load_for_root_and_for_the_application(new_server):

@@ -2,14 +2,15 @@
 
 The program runs as a one-off task without the service's networks and ports. So no client reaches a database
 that is half loaded, and a command that names the service does not reach the one that is in use.
-A status of 0 is not enough: the data has to be in the new volumes, and a database must have the dump's rows.
+A status of 0 is not enough: the dump must be whole, the data has to be in the new volumes, and a database
+must have the dump's rows.
 A restore, a restore into another volume and a rehearsal differ only in the service and volumes they give it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -39,6 +40,7 @@ from swarmlet.rules.backups.databases import (
     in_shell,
     reported_warnings,
 )
+from swarmlet.rules.backups.dump_formats import DumpReader
 from swarmlet.rules.backups.dump_text import DumpContents, leading_comments
 from swarmlet.rules.project_files import COPIES_LABEL, is_folder
 from swarmlet.rules.volumes import volume_names
@@ -58,6 +60,7 @@ OUTPUT_BYTES_MAX = 1000
 _UNREAD_STATUS = 213
 # The input ends only once its source has succeeded. pg_restore does not wait for that.
 _THEN_THE_REST = f'"$@" || exit; if IFS= read -r rest || [ -n "$rest" ]; then exit {_UNREAD_STATUS}; fi'
+_PRINT_MISSING = 'for each; do command -v "$each" >/dev/null || echo "$each"; done'
 _HAS_NO_FILE = 'command -v find >/dev/null && ! find "$@" | read -r _ && echo none'
 # The images of PostgreSQL, MySQL and MongoDB first run a temporary server, which listens on loopback at most.
 _LISTENS = (
@@ -103,6 +106,7 @@ class DumpLoader:
     """Those that the program's tasks have made."""
     _task: pb.Task = field(default_factory=pb.Task)
     _warnings: list[str] = field(default_factory=list)
+    _reader: DumpReader = field(init=False)
     _comments: bytes = b""
     """The dump's first lines."""
     _has_begun: bool = False
@@ -111,10 +115,13 @@ class DumpLoader:
     async def load(self) -> Loaded:
         """Raises FailedPrecondition."""
         database = DATABASES.get(self.policy.database)
+        self._reader = DumpReader(await self.dump.head())
+        target = self.policy.database or self.service.spec.backup.database
+        self._reader.check_head(target, is_loaded_by_command=database is None)
         if database is None:
             return await self._beside_program(self._load_by_command())
         if database.configure:
-            self._comments = leading_comments(await self.dump.head())
+            self._comments = leading_comments(self._reader.head)
         if loaded := await self._beside_program(self._configure_or_load(database)):
             return loaded
         # The load may need the settings, such as a preloaded library. And a server that does not start with
@@ -175,6 +182,8 @@ class DumpLoader:
         await self._commands.until_passed([["sh", "-c", _LISTENS], *checks], READY_TIMEOUT_SECONDS)
         await self._pipe_dump(self.policy.restore_command)
         await self._check_volumes()
+        if self._reader.has_no_table:
+            self._warnings.append("the dump has no tables")
         if self.is_copy:
             self._warnings.append(
                 "if the dump has accounts, the restore command may have set their passwords"
@@ -198,15 +207,22 @@ class DumpLoader:
     async def _until_initialized(self, database: Database) -> None:
         """Waits for the end of the init scripts, and checks that the server is on the new volumes."""
         commands = self._commands
-        lookup = await commands.run(in_shell(f"command -v {database.client} >/dev/null || echo missing"))
-        if b"missing" in lookup.output:
-            raise FailedPrecondition(
-                f"service {self.service.spec.name} cannot load a dump of {self.policy.database}: "
-                f"its image has no {database.client}"
-            )
+        await self._check_client(database)
         await commands.until_passed([["sh", "-c", _LISTENS]], INIT_TIMEOUT_SECONDS)
         await commands.until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
         self._check_directory((await commands.query(database.directory)).decode(errors="replace").strip())
+
+    async def _check_client(self, database: Database) -> None:
+        """Raises FailedPrecondition if the image lacks the database's client."""
+        clients = [each.client for each in DATABASES.values()]
+        lookup = await self._commands.run(["sh", "-c", _PRINT_MISSING, "sh", *clients])
+        missing = lookup.output.decode(errors="replace").split()
+        if database.client in missing:
+            others = [each.title for each in DATABASES.values() if each.client not in missing]
+            raise FailedPrecondition(
+                f"service {self.service.spec.name} cannot load a dump of {database.title}: its image has "
+                f"no {database.client}" + (f", but the programs of {others[0]}" if others else "")
+            )
 
     async def _load_database(self, database: Database) -> Loaded:
         commands = self._commands
@@ -272,7 +288,7 @@ class DumpLoader:
             nonlocal is_sent
             if first:
                 await inputs.put(pb.ExecInput(stdin=first))
-            async with aclosing(self.dump.chunks()) as chunks:
+            async with aclosing(self._checked_chunks()) as chunks:
                 async for chunk in chunks:
                     if contents is not None:
                         contents.feed(chunk)
@@ -301,8 +317,33 @@ class DumpLoader:
             self._warnings.append(f"{what} succeeded, but wrote to standard error{said}")
         return bytes(output)
 
+    async def _checked_chunks(self) -> AsyncGenerator[bytes, None]:
+        """Yields the dump. Raises FailedPrecondition instead of ending if it is cut or has no data."""
+        async with aclosing(self.dump.chunks()) as chunks:
+            async for chunk in chunks:
+                if data := self._reader.take(chunk):
+                    yield data
+        if self._reader.is_truncated:
+            raise FailedPrecondition(
+                f"the dump is truncated: it lacks the last lines of a dump of {self._reader.database}. "
+                f"{self.dump.replacement}"
+            )
+        # A service's own backup may rightly be of a database that was empty.
+        if self.is_copy and self._reader.has_no_table:
+            raise FailedPrecondition(
+                "the dump has no tables and no rows: check which database it was made of"
+            )
+
     def _way_out(self) -> str:
         """Says how to go on with a dump that does not load."""
+        database = DATABASES.get(self.policy.database)
+        if database is not None and self._reader.database not in ("", database.title, database.family):
+            return (
+                f"This is a dump of {self._reader.database}, and the service has {database.title}. Dump the "
+                "application's database without the accounts, and load that with --file and --command"
+            )
+        if self._reader.needs_other_command(self.policy.restore_command):
+            return self._reader.advice
         load = f'load it with "swarmlet volume restore --file FILE {self.target}"'
         if self.policy != self.service.spec.backup:
             load += f" and --database {self.policy.database}" if self.policy.database else " and --command"

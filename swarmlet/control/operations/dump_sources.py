@@ -9,13 +9,15 @@ from typing import Protocol
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.operations.restic import Restic
-from swarmlet.rules.backups.dump_text import HEAD_BYTES
+from swarmlet.rules.backups.dump_formats import HEAD_BYTES
 from swarmlet.rules.backups.layout import dump_path, format_time
 
 
 class DumpSource(Protocol):
     correction: str
     """How the user gets a corrected file, as a part of a sentence."""
+    replacement: str
+    """What the user can do if a part of it is missing, as a sentence."""
 
     async def head(self) -> bytes:
         """Returns at least the first HEAD_BYTES, or all. `chunks` yields them again."""
@@ -26,6 +28,8 @@ class DumpSource(Protocol):
 
 class SavedDump:
     """A snapshot, which restic reads on that node."""
+
+    replacement = "Check the service's backup command, and choose an earlier backup with --at"
 
     def __init__(self, restic: Restic, snapshot: pb.BackupSnapshot, node_id: str = "") -> None:
         self._restic = restic
@@ -47,6 +51,7 @@ class UploadedDump:
     """The data in a call's later requests."""
 
     correction = "correct the file"
+    replacement = "Make or copy it again, and check that this succeeds"
 
     def __init__(self, requests: AsyncIterator[pb.LoadVolumeRequest]) -> None:
         self._requests = requests

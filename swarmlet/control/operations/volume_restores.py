@@ -7,6 +7,7 @@ replacement. `restore_plans` decides what is filled, and `scratch_volumes` remov
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, suppress
@@ -39,6 +40,7 @@ from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
 from swarmlet.rules.backups.coverage import inner_volumes
+from swarmlet.rules.backups.data_directories import directory_in, families_with, file_patterns
 from swarmlet.rules.backups.databases import DATABASES, can_load
 from swarmlet.rules.backups.jobs import REHEARSAL
 from swarmlet.rules.backups.layout import DUMP, SCRATCH_SUFFIX, VOLUME, volume_path
@@ -236,6 +238,8 @@ class Restores:
             misplaced = await self.misplaced_data(plan.service)
             if misplaced:
                 raise FailedPrecondition(f"a restore would not bring the data back: {misplaced[0]}")
+        if plan.snapshot.kind == VOLUME and plan.is_copy:
+            await self._check_files(plan)
         # An interrupted restore may have left a half-filled volume, which must not be filled further.
         await self._clean_up(plan)
         facts = await self._inspect(plan.node.id, plan.filled(plan.keys[0]))
@@ -246,6 +250,25 @@ class Restores:
                 f"it needs {format_size(needed_bytes, 3)}, and {format_size(facts.free_bytes, 3)} are free. "
                 "Make room, or choose another node with --node"
             )
+
+    async def _check_files(self, plan: Plan) -> None:
+        """Raises FailedPrecondition if a database's files would be replaced by files of another kind."""
+        (key,) = plan.keys
+        snapshot = plan.snapshot
+        for service in writers_of(self.store.view, key):
+            directory = directory_in(service.spec, key.name)
+            if directory is None:
+                continue
+            patterns = file_patterns(volume_path(snapshot.volume))
+            arguments = ["find", "--no-lock", "--json", "--snapshot", snapshot.id, *patterns]
+            output = await self.restic.run(arguments, node_id=plan.node.id)
+            found = families_with(match["path"] for each in json.loads(output) for match in each["matches"])
+            if directory.family not in found:
+                contents = f"those of {found[0]}" if found else "no files of a database"
+                raise FailedPrecondition(
+                    f"service {service.spec.name} keeps the files of {directory.family} in volume "
+                    f"{key.name}, but the backup of {snapshot.volume} has {contents}. Check both names"
+                )
 
     async def _needed_bytes(self, plan: Plan) -> int:
         """Returns the room that the filling needs, on a disk that it shares with services in use."""

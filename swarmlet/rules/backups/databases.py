@@ -13,8 +13,14 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.rules.backups import mysql_scripts, postgres_scripts
 
+POSTGRES = "PostgreSQL"
+MYSQL = "MariaDB or MySQL"
+"""The families. Databases of one family have dumps and files of the same form."""
+
 
 class Database(NamedTuple):
+    title: str
+    family: str
     client: str
     """The program that the scripts need."""
     last_words: bytes
@@ -66,24 +72,26 @@ _AS_COPY = "is_copy=1\n"
 _AS_ORIGINAL = "is_copy=\n"
 
 
-def _database(client: str, last_words: bytes, start: str, scripts: dict[str, str]) -> Database:
-    return Database(client, last_words, **{name: _COMMON + start + text for name, text in scripts.items()})
+def _scripts(start: str, scripts: dict[str, str]) -> dict[str, str]:
+    return {name: _COMMON + start + text for name, text in scripts.items()}
 
 
-def _mysql_family(client: str, dump_command: str) -> Database:
+def _mysql_family(title: str, client: str, dump_command: str) -> Database:
     start = f"client={client} dump_command='{dump_command}'\n{mysql_scripts.START}"
-    return _database(client, b"\n-- The dump is complete.\n", start, mysql_scripts.SCRIPTS)
+    last_words = b"\n-- The dump is complete.\n"
+    return Database(title, MYSQL, client, last_words, **_scripts(start, mysql_scripts.SCRIPTS))
 
 
 DATABASES = {
-    "postgres": _database(
+    "postgres": Database(
+        POSTGRES,
+        POSTGRES,
         "psql",
         b"\n-- PostgreSQL database cluster dump complete\n",
-        postgres_scripts.START,
-        postgres_scripts.SCRIPTS,
+        **_scripts(postgres_scripts.START, postgres_scripts.SCRIPTS),
     ),
-    "mariadb": _mysql_family("mariadb", "mariadb-dump"),
-    "mysql": _mysql_family("mysql", "mysqldump"),
+    "mariadb": _mysql_family("MariaDB", "mariadb", "mariadb-dump"),
+    "mysql": _mysql_family("MySQL", "mysql", "mysqldump"),
 }
 
 

@@ -8,14 +8,8 @@ from dataclasses import dataclass
 LINE_BYTES_MAX = 4 << 20
 """Dumps put a longer row on a line of its own, so its start is enough."""
 TABLES_MAX = 200_000
-HEAD_BYTES = 256 << 10
-"""So much of a dump's start is searched for its settings, and for its kind."""
 _END_BYTES = 1000
 _COMMENTS = re.compile(rb"(?:--.*\n|\n)*")
-# Of pg_dumpall, pg_dump, mariadb-dump and mysqldump, and of the accounts in a dump of `database:`.
-_SQL_DUMP = re.compile(
-    rb"^(-- (PostgreSQL database (cluster )?|MariaDB |MySQL )dump\b|USE mysql;$)", re.MULTILINE
-)
 _NAME = rb'(?:"[^"]*"|[^ "])+'
 _COPY = re.compile(rb"COPY (%b) .*FROM stdin;" % _NAME)
 _MYSQL_TABLE = re.compile(rb"-- Dumping data for table (`.*`)")
@@ -28,16 +22,6 @@ def leading_comments(head: bytes) -> bytes:
     """Returns the comments before a dump's first statement, which have the server's settings."""
     found = _COMMENTS.match(head)
     return found[0] if found else b""
-
-
-def is_plain_sql(head: bytes) -> bool:
-    """Whether a dump that begins so is the text of a known program, to which comments can be added."""
-    # Archives have the same words inside.
-    return (
-        head.startswith((b"--", b"/*", b"USE mysql;"))
-        and b"\0" not in head[:512]
-        and bool(_SQL_DUMP.search(head))
-    )
 
 
 class _Lines:

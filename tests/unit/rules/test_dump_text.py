@@ -3,6 +3,7 @@
 import pytest
 
 from swarmlet.rules.backups import dump_text
+from swarmlet.rules.backups.dump_formats import is_plain_sql
 from swarmlet.rules.backups.dump_text import ClientErrors, DumpContents
 
 POSTGRES = rb"""\connect shop
@@ -86,21 +87,21 @@ def test_errors_in_sql_are_told_from_remarks(said, is_error, is_shown):
     assert (bool(errors.first_error), bool(errors.end)) == (is_error, is_shown)
 
 
+def test_a_row_is_not_taken_for_a_setting():
+    comments = b"-- WARNING\n\n-- postgresql.conf: a = 'b'\n"
+
+    assert dump_text.leading_comments(comments + b"COPY\n-- postgresql.conf: c = 'd'\n") == comments
+
+
 @pytest.mark.parametrize(
     ("head", "is_sql"),
     [
         (b"-- postgresql.conf: a = 'b'\n--\n-- PostgreSQL database cluster dump\n", True),
-        (b"USE mysql;\nINSERT", True),
+        (b"USE mysql;\n/*!40101 SET @OLD_CHARACTER_SET_CLIENT=@@CHARACTER_SET_CLIENT */;", True),
         (b"/*M!999999\\- enable the sandbox mode */\n-- MariaDB dump 10.19", True),
         (b"PGDMP\0\n-- PostgreSQL database dump\n", False),
         (b"-- of another program\n", False),
     ],
 )
 def test_only_the_text_of_known_programs_can_take_a_comment(head, is_sql):
-    assert dump_text.is_plain_sql(head) == is_sql
-
-
-def test_a_row_is_not_taken_for_a_setting():
-    comments = b"-- WARNING\n\n-- postgresql.conf: a = 'b'\n"
-
-    assert dump_text.leading_comments(comments + b"COPY\n-- postgresql.conf: c = 'd'\n") == comments
+    assert is_plain_sql(head) == is_sql

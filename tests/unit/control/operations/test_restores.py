@@ -1,6 +1,8 @@
 """What a restore fills, which backups a service has, and what the leader does about leftovers."""
 
 import asyncio
+import json
+import random
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
@@ -8,7 +10,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.control.operations import task_commands
+from swarmlet.control.operations import task_commands, volume_restores
 from swarmlet.control.operations.restore_plans import plan_load
 from swarmlet.control.operations.scratch_volumes import ScratchVolumes
 from swarmlet.control.operations.snapshots import choose_snapshot, choose_source, snapshots_of
@@ -172,3 +174,38 @@ async def test_a_restored_database_is_asked_until_it_answers(monkeypatch, status
         await task_commands.until_database_answers(view, Mock(call=call), service.id, DATABASES["postgres"])
         == reason
     )
+
+
+def a_server(*targets, **policy):
+    service = a_user("staging", *(f"copy{number or ''}" for number in range(len(targets))), **policy)
+    for mount, target in zip(service.spec.task_template.container_spec.mounts, targets, strict=True):
+        mount.target = target
+    return service
+
+
+@pytest.mark.parametrize(
+    ("server", "files", "error"),
+    [
+        (a_server("/data", database="postgres"), [], "files of PostgreSQL .* has no files of a database"),
+        (a_server("/var/lib/mysql/", "/import"), [], "files of MariaDB or MySQL .* has no files of a"),
+        (a_server("/var/lib/mysql"), ["18/docker/PG_VERSION"], "of MariaDB or MySQL .* those of PostgreSQL"),
+        (a_server("/data", database="postgres"), ["18/docker/PG_VERSION"], "has no room"),
+        (a_server("/import", "/var/lib/mysql", database="mysql"), [], "has no room"),
+        (a_server("/srv/uploads"), [], "has no room"),
+    ],
+)
+async def test_a_database_s_files_are_replaced_only_by_files_of_its_kind(monkeypatch, server, files, error):
+    """The node is full, which ends a restore that has passed the check."""
+    found = [{"matches": [{"path": f"/volumes/uploads/{file}"}]} for file in files]
+    restic = Mock(snapshots=AsyncMock(return_value=[FILES]), run=AsyncMock(return_value=json.dumps(found)))
+    store = make_store(a_cluster(), a_host("a"), server, a_user("web", "uploads", stop=True))
+    restores = volume_restores.Restores(store, Mock(), Mock(), restic, Mock(), random.Random(0))
+    monkeypatch.setattr(volume_restores, "check_replacement", Mock())
+    monkeypatch.setattr(volume_restores, "inspect_volume", AsyncMock(return_value=pb.VolumeFacts()))
+    monkeypatch.setattr(restores.scratch, "remove", AsyncMock())
+
+    async def requests():
+        yield pb.LoadVolumeRequest(name="copy", backup={"name": "uploads"})
+
+    with pytest.raises(SwarmletError, match=error):
+        await anext(restores.load(requests(), own_id=""))

@@ -1,0 +1,56 @@
+"""Which database keeps its files in a volume, and how a backup of such files is recognized. Pure."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.rules.backups.databases import DATABASES, MYSQL, POSTGRES
+from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.volumes import local_mounts
+
+_DEPTH_MAX = 3
+"""PostgreSQL's image has its files in 18/docker, and many users choose a subfolder."""
+
+
+class DataDirectory(NamedTuple):
+    family: str
+    paths: tuple[str, ...]
+    """Where the official images expect the volume."""
+    files: tuple[str, ...]
+    """Each data directory has one of these."""
+
+
+DIRECTORIES = (
+    DataDirectory(POSTGRES, ("/var/lib/postgresql", "/var/lib/postgresql/data"), ("PG_VERSION",)),
+    DataDirectory(MYSQL, ("/var/lib/mysql",), ("ibdata1", "mysql.ibd", "aria_log_control")),
+    DataDirectory("MongoDB", ("/data/db",), ("WiredTiger", "storage.bson")),
+)
+
+
+def directory_in(spec: pb.ServiceSpec, volume: str) -> DataDirectory | None:
+    """Returns the kind of database whose files the service keeps in one of the volumes that it writes to."""
+    written = [
+        mount for mount in local_mounts(spec.task_template) if not (mount.read_only or is_folder(mount))
+    ]
+    database = DATABASES.get(spec.backup.database)
+    if database is not None and len(written) == 1:
+        return next(each for each in DIRECTORIES if each.family == database.family)
+    # A volume's name may be a template.
+    mounts = [mount for mount in written if mount.source == volume or len(written) == 1]
+    paths = {posixpath.normpath(mount.target) for mount in mounts}
+    return next((each for each in DIRECTORIES if paths.intersection(each.paths)), None)
+
+
+def file_patterns(root: str) -> list[str]:
+    """Returns patterns for `restic find` that match the files of any data directory below the root."""
+    names = (name for each in DIRECTORIES for name in each.files)
+    return [f"{root}/{'*/' * depth}{name}" for name in names for depth in range(_DEPTH_MAX + 1)]
+
+
+def families_with(paths: Iterable[str]) -> list[str]:
+    """Returns the databases that these files belong to."""
+    names = set(map(posixpath.basename, paths))
+    return [each.family for each in DIRECTORIES if names.intersection(each.files)]

@@ -1,0 +1,203 @@
+"""A dump that is empty, cut or of another database is refused, also if its client ends with status 0."""
+
+import asyncio
+import codecs
+import gzip
+from datetime import UTC, datetime
+from unittest.mock import Mock
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.control.operations.dump_loader import DumpLoader
+from swarmlet.control.operations.dump_sources import UploadedDump
+from tests.builders import a_cluster, a_node, a_service, make_store
+
+ROWS = "CREATE TABLE t (s text);\nCOPY t (s) FROM stdin;\nGrüße\nlast\n\\.\n"
+INSERTS = "CREATE TABLE `t` (`s` text);\nINSERT INTO `t` VALUES\n('Grüße'),\n('last');\n"
+
+
+def pg_dump(body=ROWS, of="database"):
+    return f"--\n-- PostgreSQL {of} dump\n--\n\n{body}\n--\n-- PostgreSQL {of} dump complete\n--\n\n".encode()
+
+
+def pg_dumpall(body=ROWS):
+    return pg_dump(f"CREATE ROLE app;\n{pg_dump(body).decode() if body else ''}", "database cluster")
+
+
+def mysqldump(header="-- MariaDB dump 10.19  Distrib 10.11.19-MariaDB\n"):
+    return (
+        f"{header}/*!40101 SET @OLD_SQL_MODE=@@SQL_MODE, SQL_MODE='NO_AUTO_VALUE_ON_ZERO' */;\n"
+        f"{INSERTS}/*!40101 SET SQL_MODE=@OLD_SQL_MODE */;\n"
+    ).encode()
+
+
+SQLITE = f"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n{INSERTS}COMMIT;\n".encode()
+ARCHIVE = b"PGDMP\x01\x0e\x00\x04\x08\r\n" + pg_dump()
+DUMPS = {
+    "pg_dump": pg_dump(),
+    "pg_dumpall": pg_dumpall(),
+    "accounts, then a database": pg_dumpall("") + pg_dump(),
+    "two databases": pg_dump("") + pg_dump(),
+    "with statements after it": pg_dump() + b"GRANT ALL ON t TO app;\n" * 100,
+    "mariadb-dump": mysqldump(),
+    "without comments": mysqldump(""),
+    "sqlite3": SQLITE,
+}
+each_dump = pytest.mark.parametrize("dump", DUMPS.values(), ids=DUMPS)
+
+
+class Node:
+    """Runs the service's program, and commands in it that read all their input."""
+
+    def __init__(self, status=0, missing=b""):
+        self.status = status
+        self.missing = missing
+        self.loaded = None
+
+    async def run_task(self, make_task, *_):
+        make_task(self.view, "task").status.container_status.container_id = "container"
+        yield pb.ExecOutput()
+        await asyncio.Future()
+
+    async def call(self, _, call, messages):
+        command = " ".join(call.exec.spec.command)
+        data = b""
+        while messages is not None and not (message := await anext(messages)).stdin_closed:
+            data += message.stdin
+        is_load = command.endswith(" load")
+        if is_load:
+            self.loaded = data
+        if "for each" in command:
+            yield pb.AgentAnswer(exec={"stdout": self.missing})
+        yield pb.AgentAnswer(exec={"exit_code": self.status if is_load else 0})
+
+
+async def load(dump, *, declared="", by_command=True, is_copy=True, node=None):
+    """Returns what the client has got, and the warnings."""
+
+    async def requests():
+        for start in range(len(dump)):
+            yield pb.LoadVolumeRequest(data=dump[start : start + 1])
+        yield pb.LoadVolumeRequest(is_complete=True)
+
+    node = node or Node()
+    service = a_service("db", backup=pb.BackupPolicy(database=declared))
+    store = make_store(a_cluster(), a_node("one", id="one"), service)
+    node.view = store.view
+    policy = pb.BackupPolicy(restore_command="load") if by_command else service.spec.backup
+    loader = DumpLoader(
+        store,
+        node,
+        node,
+        Mock(),
+        lambda: datetime.now(UTC),
+        service=service,
+        policy=policy,
+        dump=UploadedDump(requests()),
+        node_id="one",
+        filled={"data": "new"},
+        target="data",
+        is_copy=is_copy,
+    )
+    result = await loader.load()
+    return node.loaded, result.warnings
+
+
+@pytest.fixture(params=[1 << 20, 200], ids=["at once", "in chunks"])
+def in_chunks(request, monkeypatch):
+    """What follows the head arrives byte by byte."""
+    monkeypatch.setattr("swarmlet.control.operations.dump_sources.HEAD_BYTES", request.param)
+
+
+@each_dump
+@pytest.mark.usefixtures("in_chunks")
+async def test_a_whole_dump_reaches_the_client_as_its_program_wrote_it(dump):
+    for saved in (dump, codecs.BOM_UTF8 + dump, dump.replace(b"\n", b"\r\n")):
+        assert (await load(saved))[0] == dump
+
+
+@pytest.mark.parametrize("dump", [ARCHIVE, gzip.compress(pg_dump()), b"\xef\xbb\xbfname,age\r\nann,7\r\n"])
+async def test_any_other_dump_is_passed_on_unchanged(dump):
+    assert (await load(dump))[0] == dump
+
+
+@pytest.mark.parametrize("by_command", [True, False])
+@pytest.mark.parametrize(
+    "dump",
+    [b"", b"\r\n", codecs.BOM_UTF8, "\r\n".encode("utf-16"), bytes(4096), b"-- WARNING: this is\n--\n"],
+)
+async def test_an_empty_dump_is_refused(dump, by_command):
+    with pytest.raises(FailedPrecondition, match="the dump is empty"):
+        await load(dump, declared="postgres", by_command=by_command)
+
+
+@each_dump
+@pytest.mark.usefixtures("in_chunks")
+async def test_the_client_never_sees_the_end_of_a_truncated_dump(dump):
+    node = Node()
+
+    with pytest.raises(FailedPrecondition, match="the dump is truncated"):
+        await load(dump[: dump.rindex(b"\n", 0, dump.rindex(b"last")) + 1], node=node)
+
+    assert node.loaded is None
+
+
+@pytest.mark.parametrize("dump", [pg_dump(""), pg_dumpall("")])
+async def test_only_a_service_s_own_backup_may_have_no_tables(dump):
+    with pytest.raises(FailedPrecondition, match="has no tables"):
+        await load(dump)
+
+    assert (await load(dump, is_copy=False))[1] == ["the dump has no tables"]
+
+
+@pytest.mark.parametrize("by_command", [True, False])
+@pytest.mark.parametrize(
+    ("dump", "declared", "error"),
+    [
+        (pg_dumpall(), "mariadb", "a dump of PostgreSQL, which cannot be loaded into MariaDB"),
+        (ARCHIVE, "mysql", "a dump of PostgreSQL, which cannot be loaded into MySQL"),
+        (mysqldump(), "postgres", "a dump of MariaDB, which cannot be loaded into PostgreSQL"),
+        (mysqldump("-- MySQL dump 10.13\n"), "postgres", "a dump of MySQL, which"),
+        (SQLITE, "postgres", "a dump of SQLite, which"),
+        (pg_dumpall().decode().encode("utf-16"), "postgres", r"UTF-16\. PowerShell.*iconv -f UTF-16LE -t"),
+        (pg_dump().decode().encode("utf-16-be"), "postgres", "iconv -f UTF-16BE -t"),
+        (ARCHIVE.decode().encode("utf-16"), "postgres", r'UTF-16\. PowerShell.*--output"$'),
+    ],
+)
+async def test_a_dump_of_another_database_or_in_utf16_is_refused(dump, declared, error, by_command):
+    with pytest.raises(FailedPrecondition, match=error):
+        await load(dump, declared=declared, by_command=by_command)
+
+
+async def test_a_command_may_load_a_dump_of_mysql_into_mariadb():
+    dump = mysqldump("-- MySQL dump 10.13\n")
+
+    assert (await load(dump, declared="mariadb"))[0] == dump
+
+
+async def test_an_image_of_another_database_is_named():
+    with pytest.raises(FailedPrecondition, match=r"dump of PostgreSQL: .* but the programs of MariaDB"):
+        await load(pg_dumpall(), declared="postgres", by_command=False, node=Node(missing=b"psql\nmysql\n"))
+
+
+@pytest.mark.parametrize(
+    ("dump", "error"),
+    [
+        (ARCHIVE, "--command 'pg_restore "),
+        (b"toc.dat".ljust(512, b"\0") + ARCHIVE, "--command 'pg_restore "),
+        (pg_dump(), "--command 'psql "),
+        (b"\x28\xb5\x2f\xfd\0", "unpack it first"),
+    ],
+)
+async def test_a_dump_that_needs_a_command_is_refused_with_that_command(dump, error):
+    with pytest.raises(FailedPrecondition, match=error):
+        await load(dump, declared="postgres", by_command=False)
+
+
+async def test_an_archive_that_another_command_cannot_load_is_named():
+    with pytest.raises(
+        FailedPrecondition, match=r"(?s)status 1.*custom or tar format.*--command 'pg_restore "
+    ):
+        await load(ARCHIVE, node=Node(status=1))
