@@ -21,6 +21,7 @@ _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "co
 """Searched in this order for a command that was typed without its noun."""
 
 _HABITS: Mapping[str, str] = {
+    "backup restore": "swarmlet volume restore VOLUME, or swarmlet swarm restore USER@HOST for a whole swarm",
     "build": "docker build and swarmlet image push IMAGE, or swarmlet compose up",
     "compose kill": "swarmlet compose stop",
     "compose push": "swarmlet compose build --push",

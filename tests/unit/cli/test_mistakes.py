@@ -12,6 +12,10 @@ COMMONEST = [
     ("service sl", 'Did you mean "swarmlet service ls"?'),
     ("docker service ls", 'Did you mean "swarmlet service ls"?'),
     ("ps", "Instead: swarmlet service ps SERVICE, or swarmlet node ps for all tasks of this node"),
+    (
+        "backup restore db",
+        "Instead: swarmlet volume restore VOLUME, or swarmlet swarm restore USER@HOST for a whole swarm",
+    ),
     ("run nginx", "Instead: swarmlet service create IMAGE"),
     ("service stop web", "Instead: swarmlet service scale SERVICE=0"),
     ("node drain manager1", "Instead: swarmlet node update --availability drain NODE"),
