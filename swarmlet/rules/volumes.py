@@ -23,10 +23,20 @@ NAME_LENGTH_MAX = 255
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 """The name that an engine gives a volume without one."""
+SHARED_FILE_SYSTEM = re.compile(
+    r"nfs4?|cifs|smb3|lustre|gfs2|ocfs2|beegfs|gpfs"
+    r"|(fuse\.)?(ceph|ceph-fuse|glusterfs|sshfs|juicefs|seaweedfs|mfs|moosefs|s3fs|gcsfuse|rclone)"
+)
+"""The types that are known to be shared between hosts, as the kernel or fstab names them.
+
+FUSE also serves local disks, as with mergerfs, and virtiofs and 9p often a folder that only one virtual
+machine has. What is taken for local only makes a task wait, whereas the opposite mistake would start it
+without its data.
+"""
 
 _IMPORT_SUFFIX = ".swarmlet-import"
 _NAMES_MAX = 20
-_NOT_ON_A_DISK = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|fuse\..*|9p|virtiofs|tmpfs")
+_NOT_ON_A_DISK = re.compile(rf"{SHARED_FILE_SYSTEM.pattern}|fuse\..*|9p|virtiofs|tmpfs")
 _OF_ONE_TASK = re.compile(r"\.Node\b|\.Task\.(ID|Name|Address)\b")
 
 

@@ -5,38 +5,42 @@ Only the tables are read, never the mounted paths: a file server that is down wo
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.rules.volumes import SHARED_FILE_SYSTEM
 
 MOUNTS_MAX = 200
 
-# A list of what is known to be shared: FUSE also serves local disks, as with mergerfs. What is taken for
-# local only makes a task wait, whereas the opposite mistake would start it without its data.
-_SHARED = re.compile(
-    r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|gfs2|ocfs2|beegfs|gpfs"
-    r"|fuse\.(ceph|ceph-fuse|glusterfs|sshfs|juicefs|seaweedfs|mfs|moosefs|s3fs|gcsfuse|rclone)"
-)
+_UNIT_DIRECTORIES = ("usr/lib/systemd/system", "run/systemd/system", "etc/systemd/system")
+"""A later one takes precedence."""
 _OF_THE_ENGINE = re.compile(r".*/volumes/[^/]+/_data")
+_UNIT_SETTING = re.compile(r"^[ \t]*(Where|Type)[ \t]*=[ \t]*(.*\S)", re.MULTILINE)
+# KEY [-OPTIONS]... LOCATION. An entry with several mounts has a path in place of the location.
+_MAP_ENTRY = re.compile(r"^[ \t]*([^\s#+]\S*)((?:[ \t]+-\S*)*)[ \t]+([^\s/-]\S*)", re.MULTILINE)
+_MAP_TYPE = re.compile(r"[-,]fstype=([\w.-]+)")
 
 
-def read_mounts() -> pb.VolumeInventory:
+class _Entry(NamedTuple):
+    source: str
+    point: str
+    kind: str
+
+
+def read_mounts(root: Path = Path("/")) -> pb.VolumeInventory:
     """Returns an inventory with the host's shared mounts, and the local ones below these. Blocks."""
-    return parse_mounts(_read("/proc/self/mounts"), _read("/etc/fstab"))
-
-
-def parse_mounts(mounted: str, fstab: str) -> pb.VolumeInventory:
-    """Does `read_mounts` for these two tables."""
-    configured = dict(_entries(fstab))
+    types: dict[str, str] = {}
     # A later entry hides an earlier one at the same place.
-    types = {
-        point: configured.get(point, kind) if kind == "autofs" else kind
-        for point, kind in _entries(mounted)
-        if not _OF_THE_ENGINE.fullmatch(point)
-    }
-    shared = sorted(point for point, kind in types.items() if _SHARED.fullmatch(kind))[:MOUNTS_MAX]
+    for entry in _entries(_read(root / "proc/self/mounts")):
+        if not _OF_THE_ENGINE.fullmatch(entry.point):
+            types[entry.point] = entry.kind
+        if entry.kind == "autofs":
+            types.update(_automounts(root, entry))
+    shared = sorted(point for point, kind in types.items() if SHARED_FILE_SYSTEM.fullmatch(kind))[:MOUNTS_MAX]
     local = [
         point
         for point in sorted(types.keys() - set(shared))
@@ -47,16 +51,49 @@ def parse_mounts(mounted: str, fstab: str) -> pb.VolumeInventory:
     return pb.VolumeInventory(shared_mounts=shared, local_mounts=local)
 
 
-def _entries(table: str) -> Iterator[tuple[str, str]]:
-    """Yields the mount point and the type of each line."""
+def _automounts(root: Path, trigger: _Entry) -> Iterator[tuple[str, str]]:
+    """Yields the places and types of what an access at this place would mount. A later one counts."""
+    if trigger.source == "-hosts":
+        yield trigger.point, "nfs"
+    elif trigger.source.startswith("/etc/"):
+        yield from _map_entries(_read(root / trigger.source.lstrip("/")), trigger.point)
+    else:
+        for entry in _entries(_read(root / "etc/fstab")):
+            if entry.point == trigger.point:
+                yield entry.point, entry.kind
+        for directory in _UNIT_DIRECTORIES:
+            for unit in sorted((root / directory).glob("*.mount")):
+                settings = dict(_UNIT_SETTING.findall(_read(unit)))
+                if posixpath.normpath(settings.get("Where", "")) == trigger.point:
+                    yield trigger.point, settings.get("Type", "")
+
+
+def _map_entries(text: str, point: str) -> Iterator[tuple[str, str]]:
+    """Yields the entries of an autofs map that lie at or below its mount point."""
+    if text.startswith("#!"):
+        # Only running it would tell.
+        return
+    for key, options, location in _MAP_ENTRY.findall(text.replace("\\\n", " ")):
+        if key.startswith("/") and posixpath.normpath(key) != point:
+            continue
+        place = point if key == "*" else posixpath.normpath(posixpath.join(point, key))
+        if given := _MAP_TYPE.search(options):
+            yield place, given[1]
+        else:
+            # A location without a host is a local device or folder.
+            yield place, "" if location.startswith(":") or ":" not in location else "nfs"
+
+
+def _entries(table: str) -> Iterator[_Entry]:
+    """Yields the lines of a table in the form of fstab."""
     for fields in map(str.split, table.splitlines()):
         if len(fields) > 2 and not fields[0].startswith("#"):
             point = re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), fields[1])
-            yield str(PurePosixPath(point)), fields[2]
+            yield _Entry(fields[0], str(PurePosixPath(point)), fields[2])
 
 
-def _read(file: str) -> str:
+def _read(file: Path) -> str:
     try:
-        return Path(file).read_text(errors="replace")
+        return file.read_text(errors="replace")
     except OSError:
         return ""
