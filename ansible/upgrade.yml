@@ -7,10 +7,21 @@
   become: true
   any_errors_fatal: true
   tasks:
+    - name: Find hosts where Swarmlet does not start
+      ansible.builtin.include_role:
+        name: swarmlet
+        tasks_from: starts
+
     - name: Put the release on the hosts
       ansible.builtin.include_role:
         name: swarmlet
         tasks_from: release
+
+    - name: Bring those hosts back
+      ansible.builtin.include_role:
+        name: swarmlet
+        tasks_from: reinstall
+      when: swarmlet_is_broken
 
     - name: Put the nodes in order
       ansible.builtin.include_role:

@@ -8,6 +8,7 @@ cd /
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin LC_ALL=C.UTF-8
 base=/opt/swarmlet
 command=/usr/local/bin/swarmlet
+renewal_mark=/run/swarmlet-renewal-tried
 
 report() { printf 'swarmlet:%s=%s\n' "$1" "$2"; }
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -177,7 +178,10 @@ mark_complete() {
 # PAUSE: before the daemon starts. If that cannot, installs its release again, for the host's present Python.
 # A failure takes PAUSE seconds more, since systemd tries again at once.
 repair() {
-  is_broken || return 0
+  if ! is_broken; then
+    follow_python
+    return
+  fi
   echo "Swarmlet does not start, probably because the host's Python has changed:" \
     "$("$command" --version 2>&1 | tail -n 1)"
   release=$(readlink -f "$base/current" || true)
@@ -190,7 +194,7 @@ repair() {
     fi
   fi
   echo 'To bring this node back, run "swarmlet node upgrade USER@HOST" on the computer that manages the swarm.'
-  echo 'If Swarmlet was installed by hand or with Ansible, install it again in a new virtual environment.'
+  echo 'With Ansible, run upgrade.yml. If it was installed by hand, install it again in a new virtual environment.'
   exec sleep "$1"
 }
 
@@ -202,12 +206,50 @@ reinstall() {
   [ -e "$release/source/requirements.txt" ] || fail "$release is being replaced"
   rm -f "$release/complete" "$release"/bin/python*
   make_environment "$release"
-  pip_install --force-reinstall --constraint "$release/source/requirements.txt" "$release"/source/*.whl
+  install_from_source --force-reinstall
   present=$("$release/bin/python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
   for each in "$release"/lib/python*; do
     [ "${each##*/}" = "$present" ] || rm -rf "$each"
   done
   mark_complete
+}
+
+install_from_source() { pip_install "$@" --constraint "$release/source/requirements.txt" "$release"/source/*.whl; }
+
+# PROGRAM: prints 13 for Python 3.13, and 0 if it does not run.
+minor_version() { "$1" -S -c 'import sys; print(sys.version_info[1])' 2>/dev/null || echo 0; }
+
+# Debian keeps its former Python after an upgrade, until `apt autoremove` takes it from under the running daemon.
+# So a release that still starts is installed again too, if python3 is newer than its own.
+follow_python() {
+  release=$(readlink -f "$base/current" || true)
+  [ -e "$release/source/requirements.txt" ] || return 0
+  newest=$(minor_version python3)
+  [ "$newest" -gt "$(minor_version "$release/bin/python")" ] || return 0
+  # The daemon waits meanwhile. So this is tried once after a boot, and not while `activate` restarts the daemon.
+  if [ -e "$renewal_mark" ] || ! flock -n "$base/lock" true; then return; fi
+  touch "$renewal_mark"
+  echo "The host has Python 3.$newest now. Installing Swarmlet for it, with the dependencies from its package index."
+  if timeout 200 sh "$0" renew "$release" "$newest"; then
+    echo "Swarmlet was installed again."
+    return
+  fi
+  echo 'That has failed, so Swarmlet keeps using the former Python, which "apt autoremove" would remove.'
+  echo 'Drain this node, run "apt autoremove", and reboot. If the node stays Down, run "swarmlet node upgrade".'
+}
+
+# DIRECTORY MINOR: installs that release for python3 beside itself, so that a failure leaves it working.
+renew() {
+  lock
+  python3 -c 'import ensurepip, venv' 2>/dev/null || fail "python3 has no venv: install the package python3-venv"
+  release=${1%.python3.*}.python3.$2
+  rm -rf "$release"
+  make_environment "$release"
+  cp -r "$1/source" "$release/"
+  install_from_source
+  starts "$release/bin/swarmlet" || fail "Swarmlet does not start with Python 3.$2"
+  mark_complete
+  ln -sfn "releases/${release##*/}" "$base/current"
 }
 
 # RELEASE [FLAG...]: has the service run it, and removes the releases from before the last one.

@@ -6,9 +6,15 @@
     packages_wanted: "{{ swarmlet_packages }}"
 
 - name: Look for a release that runs already
-  ansible.builtin.stat:
-    path: "{{ swarmlet_directory }}/current"
-  register: swarmlet_current
+  ansible.builtin.include_tasks: starts.yml
+
+- name: Check that it starts
+  ansible.builtin.assert:
+    that: not swarmlet_is_broken
+    quiet: true
+    fail_msg: >-
+      Swarmlet does not start on {{ inventory_hostname }}, probably because its Python has changed.
+      Run upgrade.yml, which installs it again.
 
 # Nodes that have one keep it: upgrade.yml changes releases, one node after the other.
 - name: Install a release

@@ -35,6 +35,21 @@
     mode: "0644"
   when: swarmlet_version == '' and not swarmlet_find_links
 
+- name: See whether the release is there, and starts
+  ansible.builtin.command:
+    argv: ["{{ swarmlet_directory }}/releases/{{ swarmlet_release }}/bin/swarmlet", --version]
+  register: swarmlet_present
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+# After an upgrade of the distribution, python3 is another version, which does not find the packages.
+- name: Remove an environment that does not work
+  ansible.builtin.file:
+    path: "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}"
+    state: absent
+  when: swarmlet_present.rc != 0
+
 - name: Make the release's environment
   ansible.builtin.command:
     argv: ["{{ swarmlet_python }}", -m, venv, "{{ swarmlet_directory }}/releases/{{ swarmlet_release }}"]

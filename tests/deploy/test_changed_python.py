@@ -1,0 +1,23 @@
+"""The playbooks on a host whose python3 has become another version, as after a distribution's upgrade."""
+
+import pytest
+
+from tests.deploy.site import bare_site, until
+
+pytestmark = [pytest.mark.deploy, pytest.mark.root, pytest.mark.timeout(1200)]
+
+# An environment follows python3, and then looks for its packages under that version's name.
+CHANGE_PYTHON = (
+    "cd /opt/swarmlet/current/lib && mv python3.* python3.0 && systemctl restart --no-block swarmlet"
+)
+
+
+def test_upgrade_brings_the_only_manager_back_and_site_says_so():
+    with bare_site(["node1"]) as site:
+        site.play("site")
+        site.machines.run("node1", "sh", "-c", CHANGE_PYTHON)
+
+        assert "Run upgrade.yml" in site.play("site", status=2)
+        site.play("upgrade")
+
+        until(lambda: site.nodes("node1") == {"node1 Ready Active manager"}, "the node is back")
