@@ -93,6 +93,25 @@ def test_a_failed_update_is_posted_with_its_reason_but_without_the_checks_output
 
 
 @pytest.mark.slow
+def test_a_command_that_cannot_start_shows_its_password_in_no_error_event_or_post(lab, receiver) -> None:
+    url, problems = receiver
+    lab.swarmlet("service", "create", "--no-resolve-image", "--name=typo", "good:1", "sleep", "3600")
+    lab.swarmlet("swarm", "update", "--notify", url)
+    try:
+        entrypoint = "--entrypoint='redis-server --requirepass hunter2'"
+        refusal = lab.swarmlet(
+            "service", "update", entrypoint, "--update-failure-action=rollback", "typo", fails=True
+        )
+        (posted,) = lab.until(lambda: [each for each in problems if "typo" in each["title"]], "a post")
+    finally:
+        lab.swarmlet("swarm", "update", "--notify", "off")
+
+    events = lab.swarmlet("system", "events", "--since", "1h", "--until", "0s")
+    for text in (refusal, events, json.dumps(posted), lab.swarmlet("service", "ps", "--no-trunc", "typo")):
+        assert "redis-server ********" in text and "hunter2" not in text
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "count"), [("kill", 2), ("kill", 3), ("pause", 2)])
 def test_the_next_leader_posts_the_time_without_a_majority(lab, receiver, fault, count) -> None:
     url, problems = receiver

@@ -275,7 +275,7 @@ def as_notepad_saves_it(dump):
     ("name", "dump_command", "client", "other"),
     [
         ("postgres", "pg_dump -U boss --clean --if-exists shop", "psql -U boss -d shop", "MariaDB"),
-        ("mariadb", "mariadb-dump -uapp -pfirst shop", "mariadb -uapp -pfirst shop", "PostgreSQL"),
+        ("mariadb", "mariadb-dump -uapp -pfirst --hex-blob shop", "mariadb -uapp -pfirst shop", "PostgreSQL"),
     ],
     ids=["postgres", "mariadb"],
 )
