@@ -328,8 +328,13 @@ def test_only_a_database_s_files_replace_those_of_a_database(site):
     with deployed(site, "postgres") as db:
         site.serve("uploads")
         site.back_up("uploads")
+        site.wait_until_idle()
         try:
             assert "has no files of a database" in db.refused_restore("--into", "db", "uploads")
+            db.run("service", "exec", "uploads", "sh", "-c", "mkdir /data/db; : >/data/db/ibdata1")
+            site.back_up("uploads")
+            site.wait_until_idle()
+            assert "has those of MariaDB or MySQL" in db.refused_restore("--into", "db", "uploads")
         finally:
             site.lab.swarmlet("service", "rm", "uploads")
 
