@@ -5,9 +5,9 @@ another computer, which has untracked files of its own. So each file has one of 
 
 - The project has what git tracks or `files` lists. That is sent, replaced and removed.
 - The server has what `data` lists, and what a task has written, as its node knows. That is left alone.
-- For the rest, `guesses` decides whether it is sent, and `replacement` whether it replaces the deployed file.
+- For the rest, `guesses` says whether it is sent, and `replacement` whether it replaces the deployed file.
 
-A deployed file that must stay goes into the next archive too, so that new replicas also have it.
+`retention` decides about the deployed files that this checkout does not send, and `changes` tells the user.
 """
 
 from __future__ import annotations
@@ -20,12 +20,10 @@ from pathlib import Path
 from swarmlet.compose.up import folders, replacement
 from swarmlet.compose.up.archive import Archive, Member, merged, pack, read_archive, read_member
 from swarmlet.compose.up.guesses import Guesses, topmost_untracked
-from swarmlet.compose.up.kinds import Kind
 from swarmlet.compose.up.owners import WILDCARD, Owner
+from swarmlet.compose.up.retention import Retention
 from swarmlet.compose.up.sources import Sources
 from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
-
-Members = dict[Path, Member]
 
 
 class Contents:
@@ -63,7 +61,16 @@ class Contents:
             # A folder that appears here with local data is no change of the project.
             needed = {*self._before, *(path.parent for path in members)}
             members = {p: m for p, m in members.items() if p in needed or not self._is_filled_here(p)}
-        self._carry_over(members, removes_untracked=removes_untracked)
+        Retention(
+            self._sources,
+            self._source,
+            self._before,
+            self._hidden,
+            self._left_here,
+            self._guesses,
+            self.changes,
+            removes_untracked,
+        ).carry_over(members)
         every = {*members, *self._before}
         self.edited = [path for path in every if _seen(members.get(path)) != _seen(self._before.get(path))]
         self.databases = {path for path, each in members.items() if folders.begins_database(path, each.data)}
@@ -74,8 +81,6 @@ class Contents:
             if _is_as_good(archive.members, members):
                 return data
         return pack(Archive(members, next((each.generation for each in self._deployed.values()), "")))
-
-    # ---- what this checkout has
 
     def _stays_here(self, path: Path, found: os.stat_result) -> bool:
         """Whether the file, or all in the folder, is not sent."""
@@ -123,79 +128,6 @@ class Contents:
             path, member, before, self.changes, stored_ns=stored_ns, is_listed=is_listed
         )
 
-    # ---- what only the swarm has
-
-    def _carry_over(self, members: Members, *, removes_untracked: bool) -> None:
-        """Adds the deployed files that must stay, and notes the others."""
-        absent = {p: m for p, m in self._before.items() if p not in members and not self._is_obsolete(p)}
-        dropped = self._dropped(absent, members, removes_untracked=removes_untracked)
-        filled = {path.parent for path in self._before}
-        for path, member in absent.items():
-            if member.is_folder:
-                # Git tracks no empty folder, and a program may need it.
-                is_wanted = (self._checkout or self._guesses) and not removes_untracked
-                if is_wanted and path not in filled and self._owner(path) is not Owner.PROJECT:
-                    self._add(members, path, member)
-            elif os.path.lexists(path) and not path.is_dir():
-                # It stays here, or lies in a folder for data whose volume has yet to take it over.
-                self._add(members, path, member._replace(git=UNTRACKED) if self._checkout else member)
-            elif path in dropped or not self._add(members, path, member):
-                self.changes.removed.add(path)
-            elif self._owner(path) is not Owner.SERVER:
-                self.changes.kept.add(path)
-        self.changes.protected = set(filter(self._looks_like_data, self.changes.kept))
-
-    def _dropped(self, absent: Members, members: Members, *, removes_untracked: bool) -> set[Path]:
-        """Returns those of the deployed files that may be removed, since the project has dropped them."""
-        files = {path: each for path, each in absent.items() if not each.is_folder}
-        unsure = {path: each.data for path, each in files.items() if each.git != TRACKED}
-        dropped = files.keys() - unsure.keys()
-        dropped |= self._checkout.once_tracked(unsure) if self._checkout else set()
-        # A checkout that has nothing for a pattern, as a fresh clone, has not dropped what that covers.
-        own = (
-            p
-            for p, m in members.items()
-            if not m.is_folder and m.git != TRACKED and p.name not in PLACEHOLDERS
-        )
-        present = {self._sources.owners.entry_for(self._source, path) for path in own}
-        present.update(self._sources.chosen)
-        for path in unsure.keys() - dropped:
-            owner = self._owner(path)
-            if owner is Owner.PROJECT:
-                may_go = removes_untracked or self._sources.owners.entry_for(self._source, path) in present
-            elif owner is Owner.SERVER or self._looks_like_data(path) or self.changes.held_back:
-                # The newer files that a checkout is behind of may need those that it lacks.
-                may_go = False
-            else:
-                may_go = removes_untracked or (self.changes.is_routine and files[path].git != UNTRACKED)
-            if may_go:
-                dropped.add(path)
-        return dropped
-
-    def _is_obsolete(self, path: Path) -> bool:
-        """Whether the deployed file goes without a word: a mount covers it, or it is scratch or secret."""
-        kinds = self._sources.kinds
-        if covers := self._hidden & {*path.parents}:
-            if kinds[self._source] is not Kind.FOLDER or self._git_before(path) == TRACKED:
-                return True
-            # The volume of a subfolder takes over what the outer one has there.
-            is_taken_over = all(kinds.get(each) in (Kind.DATA, Kind.FOLDER) for each in covers)
-            return not (is_taken_over or self._looks_like_data(path) or self._owner(path) is Owner.SERVER)
-        is_left_out = os.path.lexists(path) and self._left_here.isdisjoint({path, *path.parents})
-        return is_left_out or BYTECODE in path.parts or path.name == ".DS_Store"
-
-    def _add(self, members: Members, path: Path, member: Member) -> bool:
-        """Adds the member with its folders. Returns False if the project has a file in place of one."""
-        around = [each for each in reversed(path.parents) if each.is_relative_to(self._source)]
-        if not all(members.get(each, self._before[each]).is_folder for each in around):
-            return False
-        for each in around:
-            members.setdefault(each, self._before[each])
-        members[path] = member
-        return True
-
-    # ---- who owns a path
-
     def _owner(self, path: Path) -> Owner | None:
         return self._sources.owners.of(self._source, path)
 
@@ -208,9 +140,6 @@ class Contents:
 
     def _is_filled_here(self, path: Path) -> bool:
         return path in self._left_here and folders.has_files(path)
-
-    def _looks_like_data(self, path: Path) -> bool:
-        return self._guesses is not None and self._guesses.is_deployed_data(path, self._before[path].data)
 
     def _make_guesses(self) -> Guesses:
         files = (p for p, m in self._before.items() if not (m.is_folder or m.git or p.name in PLACEHOLDERS))

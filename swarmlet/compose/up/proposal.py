@@ -111,6 +111,7 @@ def _for_folder(sources: Sources, changes: Changes) -> Iterator[Entry]:
     data = changes.withheld | changes.secrets
     is_untracked = changes.unowned and not sources.tracked_files(source)
     files = {source} if is_untracked else _fewer(changes.unowned - data)
+    data = _fewer(data) if files.isdisjoint(_fewer(data)) else data
     for owner, paths in ((Owner.PROJECT, files), (Owner.SERVER, data)):
         patterns = {path: pattern_for(path, str) for path in paths}
         for path in paths:
