@@ -57,6 +57,8 @@ PORT_CHECKS_LEVEL = 4
 """Agents of this level report a task as running only once the ports of its routes are open."""
 PROJECT_FOLDERS_LEVEL = 5
 DATABASE_BACKUPS_LEVEL = 5
+DEPLOYMENT_RECORDS_LEVEL = 5
+"""Managers of this level store with a revision which deployment has made it."""
 PATH_CLAIMS_LEVEL = 6
 RUN_SPECS_LEVEL = 6
 SAVED_FILES_LEVEL = 6

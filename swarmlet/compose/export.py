@@ -47,6 +47,20 @@ def describe(
     return dump(_kept({"services": described, **found.parts()}))
 
 
+def describe_service(stack: str, spec: pb.ServiceSpec) -> dict[str, Any]:
+    """Returns the keys of one service, whose spec has the names of its networks.
+
+    Those of its own volumes are added as `volumes.NAME`.
+    """
+    networks = [
+        pb.Network(id=each.target, spec={"name": each.target}) for each in spec.task_template.networks
+    ]
+    found = _Description(stack, (), networks, ())
+    keys = found.service(to_docker(spec))
+    volumes = found.parts()["volumes"].items()
+    return keys | {f"volumes.{name}": each for name, each in volumes if each and "external" not in each}
+
+
 def changed(before: Any, after: Any, current: Any) -> Any:
     """Applies the differences between `before` and `after` to `current`; all are Docker's JSON."""
     if before == after:

@@ -93,7 +93,7 @@ async def carry_out(plan: Plan, control: ControlInterface, warnings: list[str]) 
 
 
 async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Plan, State, list[str]]:
-    """The plan with pinned images, the state that it is for, and warnings about the images.
+    """The plan with pinned images, the state that it is for, and warnings about the file and images.
 
     For operators only. `file` is what `base` was changed to. Raises SwarmletError with all errors.
     """
@@ -107,7 +107,7 @@ async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Plan,
     state = await read_state(cluster, after)
     in_use = await configs_in_use(cluster, name, state.services.values())
     plan = await worker.run(plan_edit, before, after, project, state, in_use)
-    warnings = []
+    warnings = [each.strip() for each in project.warnings]
     for change in plan.services:
         template, current = change.spec.task_template, change.current
         if (

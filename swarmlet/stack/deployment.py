@@ -261,6 +261,9 @@ class Deployment:
             id=self._id, stack=stack.name, is_project=stack.is_project, commit=stack.commit
         )
         record.removed.extend(service.spec.name for service in self._plan.removed[:_REMOVED_MAX])
+        record.is_partial = self._plan.is_partial
+        # A later update of the service, which only takes routes from it, is followed by no restart.
+        record.dependents.extend(change.dependents if change.key in self.pending else ())
         if not self._is_edit and change.key in stack.services:
             record.key, record.must_complete = change.key, change.key in stack.completing
             record.needs.extend(change.needs)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -50,10 +50,14 @@ class ServiceHistory:
     @property
     def files_deployed_ns(self) -> int:
         """When the service got its present secrets and configs, by the leader's clock; 0 if unknown."""
-        present = versions_of(self.service.spec)
+        return self.unchanged_since_ns(versions_of)
+
+    def unchanged_since_ns(self, part_of: Callable[[pb.ServiceSpec], object]) -> int:
+        """When a part of the spec got its present value, as far as the history goes back; 0 if unknown."""
+        present = part_of(self.service.spec)
         since_ns = 0
         for entry in reversed(self.entries):
-            if versions_of(entry.revision.spec) != present:
+            if part_of(entry.revision.spec) != present:
                 break
             since_ns = entry.revision.created_at.ToNanoseconds()
         return since_ns
@@ -109,7 +113,7 @@ async def plan_specs(
     state = replace(await read_state(cluster, stack), services={n: h.service for n, h in histories.items()})
     plan = make_plan(stack, state)
     exact = [replace(c, spec=by_key[c.key], kept_versions=versions_of(by_key[c.key])) for c in plan.services]
-    return replace(plan, services=exact, warnings=(), is_deployment=False), state
+    return replace(plan, services=exact, warnings=(), is_deployment=False, is_partial=True), state
 
 
 def needed_services(histories: Histories, stack: str) -> dict[str, set[str]]:

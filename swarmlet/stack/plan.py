@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
@@ -77,6 +77,10 @@ class ServiceChange:
     """The secrets and configs of which it keeps the version that it has."""
     revision: int = 0
     """The revision that it is rolled back to, if any."""
+    dependents: Sequence[str] = ()
+    """The names of the services that are restarted because its tasks are replaced."""
+    restarted_after: Sequence[str] = ()
+    """The names of the dependencies that are the only reason to replace its tasks."""
 
     @property
     def requested(self) -> pb.ServiceSpec:
@@ -93,6 +97,16 @@ class ServiceChange:
         requested = self.requested
         requested.task_template.container_spec.ClearField("pull_auth")
         return requested != self.current.spec
+
+    @property
+    def has_only_other_labels(self) -> bool:
+        """Whether it exists, and at most the labels of the service itself would change."""
+        if self.current is None:
+            return False
+        spec = deepcopy(self.spec)
+        spec.ClearField("labels")
+        spec.labels.update(self.current.spec.labels)
+        return not replace(self, spec=spec).is_changed
 
     @property
     def starts_rollout(self) -> bool:
@@ -121,6 +135,8 @@ class Plan:
     moves: Sequence[RouteMove]
     is_deployment: bool = True
     """False if it comes from no files, and so is nothing that a rollback of the stack undoes."""
+    is_partial: bool = False
+    """Whether its specs are the deployed ones with some changes, and not those of files."""
 
 
 def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force: bool = False) -> Plan:

@@ -68,6 +68,9 @@ async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool
     removed = sorted({name for _, each in undone for name in each.deployment.removed} - histories.keys())
     notes = [f"service {name} was removed, and does not come back: deploy its files" for name in removed]
     networks = {("network", each.spec.name): each.id for each in (await cluster("list_networks")).networks}
+    dependents = {
+        n for name, each in undone if not histories[name].runs_once for n in each.deployment.dependents
+    }
     specs, numbers, problems = [], {}, []
     for name, number in {name: each.number - 1 for name, each in reversed(undone)}.items():
         service, entries = histories[name].service, histories[name].entries
@@ -85,7 +88,10 @@ async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool
             assert spec is not None
             refer_by_id(spec, {**networks, **versions_of(spec)})
             notes += kept
-            specs.append(spec if matters(changes_between(entries[-1].revision, target)) else service.spec)
+            differences = changes_between(entries[-1].revision, target)
+            # Undoing the restart of a dependent restarts it again, after its dependency has gone back.
+            is_changed = matters(differences) or (differences and name in dependents)
+            specs.append(spec if is_changed else service.spec)
             if specs[-1] is not spec:
                 continue
             numbers[name] = number

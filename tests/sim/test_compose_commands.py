@@ -427,3 +427,12 @@ async def test_the_missing_commit_is_still_named_after_a_restart_or_a_partial_de
     assert "WARNING: this checkout lacks commit" in before
     assert "- this checkout lacks commit" in after
     assert "lacks commit" not in await shop.up()
+
+
+@story
+async def test_a_restart_that_brings_files_hides_no_setting_of_a_flag(shop):
+    await shop.run("service", "update", "--label-add", "team=a", "shop_web")
+    shop.write(**{"web.conf": "two"})
+    assert "bringing web.conf" in await shop.compose("restart", "web")
+
+    assert "changed outside the files: deploy.labels.team. " in await shop.up("--dry-run")

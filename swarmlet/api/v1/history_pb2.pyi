@@ -148,6 +148,8 @@ class Deployment(_message.Message):
     MUST_COMPLETE_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     VARIABLES_FIELD_NUMBER: _builtins.int
+    DEPENDENTS_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same for all its services, and when the same files are deployed again."""
     stack: _builtins.str
@@ -158,6 +160,8 @@ class Deployment(_message.Message):
     """Others wait for its completion. The only field that managers read: such a task must not run twice."""
     commit: _builtins.str
     """The commit that the project's checkout was at; empty without git."""
+    is_partial: _builtins.bool
+    """It has only brought mounted files, so the service has kept the settings that its files lack."""
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services that it removed."""
@@ -169,6 +173,10 @@ class Deployment(_message.Message):
     @_builtins.property
     def variables(self) -> Global___DeployedVariables:
         """Absent unless `compose up` of feature level 7 or later has made it."""
+
+    @_builtins.property
+    def dependents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services that it restarts after this one."""
 
     def __init__(
         self,
@@ -182,10 +190,12 @@ class Deployment(_message.Message):
         must_complete: _builtins.bool = ...,
         commit: _builtins.str = ...,
         variables: Global___DeployedVariables | None = ...,
+        dependents: _abc.Iterable[_builtins.str] | None = ...,
+        is_partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["variables", b"variables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "id", b"id", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -102,7 +102,9 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     deploy, chosen = service.setdefault("deploy", {}), service.get(EXTENSION, {})
     service |= {key: chosen.pop(key) for key in chosen.keys() & host_settings.FIELDS.keys()}
     # A job is not restarted, and a change of its labels would run it.
-    if (others := restarted_with(project.stack, service)) and not deploy.get("mode", "").endswith("-job"):
+    if (others := restarting_dependencies(project.stack, service)) and not deploy.get("mode", "").endswith(
+        "-job"
+    ):
         deploy["labels"] = {**deploy.get("labels", {}), RESTART_WITH_LABEL: ",".join(others)}
     service["environment"] = {
         # Compose has no templates.
@@ -139,7 +141,7 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
     return service
 
 
-def restarted_with(stack: str, service: Mapping[str, Any]) -> list[str]:
+def restarting_dependencies(stack: str, service: Mapping[str, Any]) -> list[str]:
     """The names in the swarm of the service's dependencies that have `restart: true`."""
     dependencies = service.get("depends_on", {})
     return sorted(service_name(stack, key) for key in dependencies if dependencies[key].get("restart"))

@@ -123,7 +123,12 @@ def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None
 for _verb, (_help, _flags) in {
     "restart": (
         "Replace the tasks of services, with their edited files",
-        together(accepted("--no-deps"), timeout_flag),
+        together(
+            BoolFlag.option(
+                "--no-deps", help='Leave out the services that depend on these with "restart: true"'
+            ),
+            timeout_flag,
+        ),
     ),
     "start": (
         "Start stopped services, with their edited files and the replicas that they had",

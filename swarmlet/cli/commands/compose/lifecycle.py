@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -33,11 +33,13 @@ from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose.up.deployed import untracked_sources
 from swarmlet.compose.up.names import service_name
+from swarmlet.compose.up.service import restarting_dependencies
 from swarmlet.rules.backups.coverage import describe_paths
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
+from swarmlet.stack.restarts import restarted_with, with_dependents
 
 
 @attention.block()
@@ -48,6 +50,9 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
     services = project.services(client, name, keys)
     if not keys:
         _name_inactive(name, services)
+    named = {service.spec.name for service in services if keys}
+    if named and verb == "restart" and not given["no_deps"]:
+        services = _with_dependents(project.services(client, name, ()), name, named)
     specs, starting, left = [], [], []
     for service in services:
         history = histories[service.spec.name]
@@ -55,7 +60,8 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
         mode = spec.mode.replicated
         is_at_work = mode.stopped_replicas or history.service.service_status.running_tasks
         # A migration is not run again: after a rollback it is newer than the other services.
-        if not keys and (not is_at_work if history.runs_once else is_job(spec.mode) and verb != "stop"):
+        is_left_out = not is_at_work if history.runs_once else is_job(spec.mode) and verb != "stop"
+        if is_left_out and spec.name not in named:
             continue
         if verb != "stop" and mode.stopped_replicas:
             mode.replicas, mode.stopped_replicas = mode.stopped_replicas, 0
@@ -86,6 +92,17 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
     if brought is not None:
         warn_of_stale_files(client, starting, brought)
     fail_with(left)
+
+
+def _with_dependents(every: Sequence[pb.Service], stack: str, named: Set[str]) -> list[pb.Service]:
+    """The named services, and those that are restarted with them. Files win over what is deployed."""
+    dependencies: dict[str, Iterable[str]] = {each.spec.name: restarted_with(each.spec) for each in every}
+    with suppress(SwarmletError):
+        application = project.read(())
+        for key, service in {**application.inactive, **application.project.section("services")}.items():
+            dependencies[service_name(stack, key)] = restarting_dependencies(stack, service)
+    names = with_dependents(named, dependencies)
+    return [service for service in every if service.spec.name in names]
 
 
 def _name_inactive(name: str, services: Sequence[pb.Service]) -> None:

@@ -12,6 +12,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_run
 from swarmlet.cli import attention
 from swarmlet.cli.client import Client
@@ -27,6 +28,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.tasks import ingress_ports
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
+from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.up.reader import Application
@@ -36,6 +38,7 @@ from swarmlet.rules.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.plan import Plan
 from swarmlet.stack.references import versions_of
+from swarmlet.stack.restarts import plan_restarts
 from swarmlet.stack.volume_groups import plan_claims
 from swarmlet.stack.volume_nodes import VolumeNodes
 
@@ -118,6 +121,7 @@ def deploy_project(
         deployed=[each.spec for each in services],
     )
     forced = (keys or selected) if given["force_recreate"] else ()
+    plan = result_of(plan_restarts(cluster_of(client), plan, state, forced))
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
     for line in news(plan, translation.mounts, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
@@ -200,6 +204,8 @@ def news(plan: Plan, mounts: Sequence[str], *, is_complete: bool = False) -> Ite
         for line in (each for each in mounts if each.startswith(f"{change.key}: ")):
             if not any(text in line for text in same):
                 yield f"Mount of {line}"
+        if change.restarted_after:
+            yield f"Restart of {change.key}, after {', '.join(change.restarted_after)} (restart: true)"
         ports = ingress_ports(spec.endpoint_spec.ports)
         if ports and ports != ingress_ports(before.endpoint_spec.ports):
             yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
@@ -223,7 +229,7 @@ def _run_again(plan: Plan, tasks: Sequence[pb.Task], forced: Container[str]) -> 
         is_stale = is_over and any(started.get(need, 0) > started[change.key] for need in change.needs)
         if (is_stale or change.key in forced) and not schedule_of(change.spec.mode):
             change.spec.task_template.force_update += 1
-        if change.is_changed:
+        if change.is_changed and (is_job(change.spec.mode) or not change.has_only_other_labels):
             started[change.key] = math.inf
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,7 @@ from swarmlet.compose.convert import Stack
 from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
+from swarmlet.stack.overwritten import overwritten_settings
 from swarmlet.stack.plan import Plan, make_plan
 from swarmlet.stack.preview import preview_plan
 from swarmlet.stack.rollback import plan_rollback
@@ -53,7 +55,8 @@ def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[
             by_resolution.setdefault(when, []).append(change.spec)
     for when, specs in by_resolution.items():
         put_images(client, specs, state.services, {**given, "resolve_image": when})
-    return plan, state
+    overwritten = result_of(overwritten_settings(cluster, plan, state))
+    return replace(plan, warnings=[*plan.warnings, *overwritten]), state
 
 
 def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:

@@ -1,0 +1,139 @@
+"""Finds the settings that were made outside a stack's files, and that a deployment overwrites.
+
+The revisions of a service tell which deployment last gave it all its settings, and who has changed which
+since. Settings are compared and named as an export writes them, so a warning names the keys to add. It has
+no values, which may be passwords.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import with_defaults
+from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
+from swarmlet.compose.export import describe_service
+from swarmlet.control.revision_changes import readable_spec, scale_like
+from swarmlet.registry.reference import with_tag
+from swarmlet.stack.plan import Plan
+from swarmlet.stack.state import Cluster, State
+from swarmlet.store.authors import CONTROLLER
+
+Setting = tuple[str, str]
+"""The path of a key; and an entry, if the key has a list of texts."""
+Settings = Mapping[Setting, Any]
+
+_WHOLE_LISTS = ("command", "entrypoint", "test", "pre_start", "gpus", "preferences", "generic_resources")
+_ENTRY_NAMES = (("published", "protocol"), ("target",), ("source",), ("host", "path"))
+"""The keys that tell an entry of a list from the others: the first of these whose first key it has."""
+
+
+async def overwritten_settings(cluster: Cluster, plan: Plan, state: State) -> list[str]:
+    """Returns a warning for each service with such settings. Raises SwarmletError."""
+    if state.cluster.feature_level < DEPLOYMENT_RECORDS_LEVEL:
+        return []
+    networks = {network.id: name for name, network in state.networks.items()}
+    warnings = []
+    for change in plan.services:
+        if change.current is None or not change.is_changed:
+            continue
+        revisions = await cluster("list_revisions", reference=change.current.id)
+        known = [revisions.base] * revisions.HasField("base") + [*revisions.revisions]
+        planned = pb.ServiceRevision(spec=change.requested, network_names=networks)
+        warnings += _warnings(plan.stack.name, known, planned)
+    return warnings
+
+
+def _warnings(
+    stack: str, revisions: Sequence[pb.ServiceRevision], planned: pb.ServiceRevision
+) -> Iterator[str]:
+    name, settings_of = planned.spec.name, partial(_settings, stack, planned.spec.mode)
+    present, new = settings_of(revisions[-1]), settings_of(planned)
+    changed = _differing(present, new)
+    if not changed:
+        return
+    deployed, edits = _since_deployment(revisions)
+    origins = {
+        setting: revision
+        for before, revision in reversed(edits)
+        for setting in _differing(settings_of(before), settings_of(revision)) & changed
+    }
+    if deployed is None:
+        if doubtful := origins.keys() | (present.keys() - new.keys()):
+            yield (
+                f"service {name}: this deployment overwrites {_listed(doubtful)}. Its history does not tell "
+                "whether files or flags have set that. Write what should stay into the file"
+            )
+        return
+    if undone := origins.keys() & _differing(settings_of(deployed), present):
+        authors = sorted({origins[each].author.name or "somebody" for each in undone})
+        number = revisions[-1].number
+        yield (
+            f"service {name}: this deployment undoes what {', '.join(authors)} changed outside the files: "
+            f'{_listed(undone)}. To keep it, write it into the file: "swarmlet service history --revision '
+            f'{number} {name}" shows the values'
+        )
+
+
+def _since_deployment(
+    revisions: Sequence[pb.ServiceRevision],
+) -> tuple[pb.ServiceRevision | None, list[tuple[pb.ServiceRevision, pb.ServiceRevision]]]:
+    """Returns the last revision that files have made, if it is known, and the edits since.
+
+    An edit is the revision before it and its own; the newest comes first. Those that a rollback has undone
+    are left out.
+    """
+    by_number = {each.number: each for each in revisions}
+    revision, edits = revisions[-1], []
+    while not revision.deployment.key or revision.deployment.is_partial:
+        if revision.restores in by_number:
+            revision = by_number[revision.restores]
+            continue
+        before = by_number.get(revision.number - 1)
+        if before is None or revision.is_rollback:
+            return None, edits
+        if not revision.deployment.is_partial and revision.author.kind != CONTROLLER:
+            edits.append((before, revision))
+        revision = before
+    return revision, edits
+
+
+def _settings(stack: str, mode: pb.ServiceMode, revision: pb.ServiceRevision) -> Settings:
+    """The revision's settings, with the replicas of `mode`: scaling makes no revision."""
+    spec = with_defaults(pb.Service(spec=readable_spec(revision))).spec
+    scale_like(spec.mode, mode)
+    container = spec.task_template.container_spec
+    # A digest may come from a lookup, and an export has no seccomp profile.
+    keys = {**describe_service(stack, spec), "image": with_tag(container.image.partition("@")[0])}
+    profile = container.privileges.seccomp.profile
+    return dict(_flattened(keys, "")) | ({("x-swarmlet.security_opt", "seccomp"): profile} if profile else {})
+
+
+def _flattened(value: Any, path: str) -> Iterator[tuple[Setting, Any]]:
+    if isinstance(value, dict) and value:
+        for key, item in value.items():
+            yield from _flattened(item, f"{path}.{key}".removeprefix("."))
+    elif isinstance(value, list) and path.rpartition(".")[2] not in _WHOLE_LISTS:
+        for entry in value:
+            if isinstance(entry, dict):
+                names = next((names for names in _ENTRY_NAMES if names[0] in entry), ())
+                inner = f"{path}[{' '.join(str(entry[name]) for name in names if name in entry)}]"
+                yield (inner, ""), True
+                yield from _flattened(entry, inner)
+            else:
+                yield (path, str(entry)), True
+    else:
+        yield (path, ""), repr(value)
+
+
+def _differing(one: Settings, other: Settings) -> set[Setting]:
+    return {setting for setting in one.keys() | other.keys() if one.get(setting) != other.get(setting)}
+
+
+def _listed(settings: set[Setting]) -> str:
+    """The paths of the settings, without those inside an entry that is named as a whole."""
+    paths = {path for path, _ in settings}
+    entries = tuple(f"{path}." for path in paths if path.endswith("]"))
+    return ", ".join(sorted(path for path in paths if not path.startswith(entries)))

@@ -1,0 +1,104 @@
+"""A deployment names the settings that flags have made and that it undoes."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.control.audit import AuthoredControl
+from tests.builders import a_node
+
+UNDOES = "undoes what ann changed outside the files: "
+PORTS = "ports: ['8080:80', '8081:80']"
+
+
+@pytest.fixture
+def objects():
+    return [a_node("one")]
+
+
+@pytest.fixture
+def command():
+    return "stack"
+
+
+@pytest.fixture
+def deploy(command, cluster):
+    # As in a daemon, so that deployments are recorded.
+    cluster.desk.control = AuthoredControl(cluster.desk.control, pb.Author(kind="user", name="ann"))
+    words = {
+        "compose": ("compose", "-p", "shop", "up", "--pull=never"),
+        "stack": ("stack", "deploy", "-c", "compose.yaml", "--resolve-image=never", "shop"),
+    }[command]
+
+    def run(keys, *flags):
+        Path("compose.yaml").write_text(f"services: {{web: {{image: 'web:1', {keys}}}}}")
+        result = cluster.run(*words, "--detach", *flags)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    run(PORTS)
+    return run
+
+
+@pytest.fixture
+def update(cluster):
+    def run(*flags, command="update"):
+        quick = ["--no-resolve-image"] if command == "update" else []
+        result = cluster.run("service", command, "--detach", *quick, *flags, "shop_web")
+        assert result.exit_code == 0, result.output
+
+    return run
+
+
+def undone(output):
+    return output.partition(UNDOES)[2].partition(". To keep it")[0]
+
+
+@pytest.mark.parametrize("command", ["compose", "stack"])
+def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(deploy, update):
+    update("--publish-add=published=8081,target=80,source=preserve", "--publish-add=79:80")
+    update("--env-add=PASSWORD=hush", "--update-delay=1s")
+    keys = "deploy.update_config.delay, environment.PASSWORD, ports[79], ports[8081].x-swarmlet.source"
+
+    preview, output = deploy(f"{PORTS}, user: me", "--dry-run"), deploy(f"{PORTS}, user: me")
+
+    assert undone(preview) == undone(output) == keys
+    assert output.index(UNDOES) < output.index("Updating service")
+    assert "hush" not in preview + output
+    assert UNDOES not in deploy("user: you")
+
+
+def test_settings_that_the_file_has_taken_over_or_made_itself_are_not_named(deploy, update):
+    update(
+        "--constraint-add=node.role==manager",
+        "--user=other",
+        "--publish-add=published=8081,target=80,source=preserve",
+    )
+    update("--user=")
+    ports = "ports: [{target: 80, published: 8081, x-swarmlet: {source: preserve}}]"
+
+    output = deploy(
+        f"{ports}, user: me, deploy: {{placement: {{constraints: [node.id!=a, node.role==manager]}}}}"
+    )
+
+    assert "this deployment" not in output
+
+
+def test_a_rollback_brings_back_the_origin_of_a_setting(deploy, update):
+    update("--env-add=FIX=1")
+    deploy(f"{PORTS}, user: me")
+    update(command="rollback")
+    assert undone(deploy(f"{PORTS}, user: me")) == "environment.FIX"
+
+    deploy(f"{PORTS}, user: you")
+    update(command="rollback")
+    assert "this deployment" not in deploy(PORTS)
+
+
+def test_a_history_that_no_longer_tells_is_not_taken_for_the_files(deploy, update):
+    update("--env-add=FIX=1")
+    for _ in range(11):
+        update("--force")
+
+    assert "overwrites environment.FIX. Its history does not tell" in deploy(f"{PORTS}, user: me")
