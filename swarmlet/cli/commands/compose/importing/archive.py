@@ -261,7 +261,7 @@ def _deleted(missing: Set[PurePosixPath], files: ProjectFiles, contents: Content
     Recorded as laid, they count as removed by a task: a file comes back once the project changes it, as it
     does with `git pull`.
     """
-    deleted = set()
+    deleted: set[PurePosixPath] = set()
     for path in sorted(path for path in missing if not files.members[path].is_folder):
         member = files.members[path]
         old = (files.old_index or {}).get(path)

@@ -90,7 +90,7 @@ class OldServer:
             with tarfile.open(fileobj=stream, mode="r|") as archive:
                 member = archive.next()
                 file = archive.extractfile(member) if member is not None and member.isreg() else None
-                return file and file.read()
+                return None if file is None else file.read()
         return None
 
     @contextmanager

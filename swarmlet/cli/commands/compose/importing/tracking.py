@@ -38,7 +38,7 @@ class Tracking:
             entries = parse_index(data) if data else {}
         except GitFailed:
             return {}
-        index = {}
+        index: Index = {}
         for name, (mode, blob) in entries.items():
             index |= (
                 self._index_of(repository / name) if mode == SUBMODULE_MODE else {repository / name: blob}
