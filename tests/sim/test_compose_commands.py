@@ -56,7 +56,7 @@ async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(sho
 async def test_other_edits_are_named_and_not_brought(shop):
     shop.write(**{"web.conf": "two"})
     edit(shop, web={"image": "ok:2", "environment": {"A": "b"}})
-    line = '(web: image, mounted files, variables): "swarmlet compose up" brings them'
+    line = '(web: image, mounted files, variables) in web.conf: "swarmlet compose up" brings them'
 
     assert line in await shop.compose("restart")
     assert (shop.images(), shop.files_of_web()) == ("ok:1 ok:1 ok:1", (b"one", b"one"))

@@ -55,11 +55,16 @@ class _Edits:
     paths: Mapping[str, Sequence[Path]]
     """By key, the files of this computer that differ."""
 
+    def names(self, keys: Collection[str]) -> str:
+        """Lists the first files that differ for these services."""
+        names = sorted({os.path.relpath(path, self.directory) for key in keys for path in self.paths[key]})
+        return listed(names[:10], len(names))
+
 
 def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
     """Says if the project's files differ from these services."""
     if edits := _compare(client, services):
-        _warn(edits.kinds)
+        _warn(edits, edits.kinds)
 
 
 def bring_files(
@@ -88,14 +93,13 @@ def bring_files(
         else:
             kinds[change.key] = [_UNEDITED_FILES]
     keys = {change.key for change in edited}
-    _warn(kinds)
+    _warn(edits, kinds)
     unchanged = {c.key for c in edits.plan.services if c.spec.name in specs and c.key not in edits.kinds}
     attention.add(edits.translation.notices_of(sorted(keys | unchanged)))
     if not edited:
         return None
     for change in edited:
-        names = sorted(os.path.relpath(path, edits.directory) for path in edits.paths[change.key])
-        shown = listed(names[:10], len(names)) or "the edited files"
+        shown = edits.names([change.key]) or "the edited files"
         click.echo(one_line(f'{change.key}: bringing {shown}. "swarmlet compose rollback" undoes that'))
     used = {key for change in edited for key in versions_of(change.spec)}
     payloads = [each for each in edits.plan.payloads if (each.kind, each.spec.name) in used]
@@ -243,8 +247,10 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
         yield "settings"
 
 
-def _warn(kinds: Mapping[str, Sequence[str]]) -> None:
+def _warn(edits: _Edits, kinds: Mapping[str, Sequence[str]]) -> None:
     if kinds:
         summary = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
         text = f"The project's files differ from what is deployed ({summary})"
+        if names := edits.names(kinds):
+            text += f" in {names}"
         attention.warn([one_line(f'{text}: "swarmlet compose up" brings them')])
