@@ -49,7 +49,7 @@ def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
     root = next(yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader))
     found = _find(root, EXTENSION)
     if found is None:
-        if root.flow_style:
+        if isinstance(root, yaml.MappingNode) and root.flow_style:
             return _at_start(text, root, {EXTENSION: {key: entries}})
         return _with_lines(text, root.end_mark.index, ["", *as_yaml({key: entries}).split("\n")])
     section_key, section = found

@@ -43,7 +43,7 @@ class Owners:
     def of(self, source: Path, path: Path) -> Owner | None:
         """Returns the owner of a file in the mounted `source`; None if no entry says."""
         entry = self.entry_for(source, path)
-        return entry and self._entries[entry]
+        return None if entry is None else self._entries[entry]
 
     def entry_for(self, source: Path, path: Path) -> Path | None:
         """Returns the longest entry that covers the file."""

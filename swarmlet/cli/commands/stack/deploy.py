@@ -63,7 +63,7 @@ def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None
     check_dry_run_flags(given)
     plan, state = result_of(plan_rollback(cluster_of(client), name, given["steps"], force=given["force"]))
     if plan.stack.is_project:
-        from swarmlet.cli.commands.compose.revived_files import revived_files
+        from swarmlet.cli.commands.stack.revived_files import revived_files
 
         attention.add(dict.fromkeys(revived_files(client, plan)))
     carry_out(client, plan, state, given)
