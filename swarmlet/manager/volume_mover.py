@@ -5,14 +5,18 @@ So whatever fails, tasks run on exactly one complete volume. A new leader copies
 The source is marked as superseded before the claim moves, so no restored state can start a task on it.
 The data passes through the leader, because agents only open connections to managers.
 
+The volumes of one request are copied one after the other, in one stop of their users. Their claims move in
+one transaction or not at all, so neither a failure nor a new leader leaves a service's volumes on two nodes.
+
 A restore ends with a move too. Its data is on the target already, in a *filled* volume, so nothing is copied.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from datetime import datetime
 
 import structlog
@@ -46,7 +50,9 @@ async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetim
     try:
         with store.watching(lambda change: isinstance(change.current, pb.VolumeClaim)) as watcher:
             while True:
-                attempts = {_attempt(c): c for c in store.view.volume_claims.find("moving", True)}
+                attempts: dict[str, list[pb.VolumeClaim]] = {}
+                for claim in store.view.volume_claims.find("moving", True):
+                    attempts.setdefault(_attempt(claim), []).append(claim)
                 running = {key: task for key, task in running.items() if key in attempts}
                 for key in attempts.keys() - running.keys():
                     with acting_as(controller("volume-move")):
@@ -57,37 +63,61 @@ async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetim
 
 
 def _attempt(claim: pb.VolumeClaim) -> str:
-    return f"{claim.id} {claim.move.operation_id}"
+    """Returns what the claims that move together have in common.
+
+    The volumes of a restore do not: each may have another source, and installing its data cannot be undone.
+    """
+    move = claim.move
+    return f"{claim.id if move.filled_volume else claim.spec.node_id} {move.operation_id}"
+
+
+@dataclass
+class _Volume:
+    """One volume of a move, and its progress."""
+
+    claim: pb.VolumeClaim
+    """As it was when this leader began the move."""
+    state: pb.VolumeMoveState.ValueType = pb.VOLUME_MOVE_STATE_STOPPING
+    copied_bytes: int = 0
+    is_on_target: bool = False
+
+    @property
+    def key(self) -> VolumeKey:
+        return VolumeKey(self.claim.spec.name, self.claim.spec.replica)
+
+    @property
+    def mark_id(self) -> str:
+        return id_from("volume-mark", self.claim.id, self.claim.move.operation_id)
 
 
 class _Move:
+    """Moves volumes that have the same source and the same target."""
+
     def __init__(
-        self, store: Store, agents: AgentCaller, claim: pb.VolumeClaim, now: Callable[[], datetime]
+        self, store: Store, agents: AgentCaller, claims: Sequence[pb.VolumeClaim], now: Callable[[], datetime]
     ) -> None:
         self._store = store
         self._agents = agents
-        self._claim = claim
-        self._key = VolumeKey(claim.spec.name, claim.spec.replica)
-        self._source = claim.spec.node_id
-        self._target = claim.move.target_node_id
+        self._volumes = sorted(map(_Volume, claims), key=lambda volume: volume.key)
+        self._names = ",".join(volume.key.name for volume in self._volumes)
+        self._source = claims[0].spec.node_id
+        self._source_hostname = claims[0].spec.hostname
+        self._target = claims[0].move.target_node_id
+        self._filled = claims[0].move.filled_volume
         self._now = now
-        self._state = pb.VOLUME_MOVE_STATE_STOPPING
-        self._copied_bytes = 0
-        self._filled = claim.move.filled_volume
-        self._mark_id = id_from("volume-mark", claim.id, claim.move.operation_id)
 
     async def run(self) -> None:
         try:
             for ended in await first_of(self._prepare_with_retries(), self._report()):
                 ended.result()
             await self._store.update(self._finish)
-            log.info("volume moved", volume=self._key.name, node=self._store.view.hostname(self._target))
+            log.info("volume moved", volume=self._names, node=self._store.view.hostname(self._target))
             if self._filled:
                 await self._discard(pb.VolumeCall(name=self._filled, remove=True))
         except SwarmletError as error:
             await self._abort(error.message)
         except Exception as error:
-            log.exception("a move failed", volume=self._key.name)
+            log.exception("a move failed", volume=self._names)
             await self._abort(f"internal error ({type(error).__name__}); see the leader's log")
 
     async def _prepare_with_retries(self) -> None:
@@ -96,31 +126,41 @@ class _Move:
             try:
                 return await self._prepare_target()
             except TransientError as error:
-                log.warning("move interrupted", volume=self._key.name, reason=error.message)
+                log.warning("move interrupted", volume=self._names, reason=error.message)
         return await self._prepare_target()
 
     async def _prepare_target(self) -> None:
-        """Does everything that comes before the claim moves."""
+        """Does everything that comes before the claims move."""
         view = self._store.view
-        name = self._key.name
         await self._stop_users()
-        mark = pb.VolumeMark(name=name, id=self._mark_id, successor=view.hostname(self._target))
-        if self._filled:
-            install = pb.VolumeInstall(filled=self._filled, kept_as=self._claim.move.kept_as, mark=mark)
-            await complete_call(view, self._agents, self._target, pb.VolumeCall(name=name, install=install))
-        else:
-            await self._copy()
+        for volume in self._volumes:
+            if not volume.is_on_target:
+                await (self._install(volume) if self._filled else self._copy(volume))
+                volume.is_on_target = True
         source = view.nodes.get(self._source)
-        # Any other source gets its mark later, from `volume_marks`.
+        # Any other source gets its marks later, from `volume_marks`.
         if self._source != self._target and source is not None and can_mark(source):
-            await complete_call(view, self._agents, self._source, pb.VolumeCall(name=name, mark=mark))
+            for volume in self._volumes:
+                call = pb.VolumeCall(name=volume.key.name, mark=self._mark(volume))
+                await complete_call(view, self._agents, self._source, call)
 
-    async def _copy(self) -> None:
-        self._state = pb.VOLUME_MOVE_STATE_COPYING
-        self._copied_bytes = 0
+    def _mark(self, volume: _Volume) -> pb.VolumeMark:
+        successor = self._store.view.hostname(self._target)
+        return pb.VolumeMark(name=volume.key.name, id=volume.mark_id, successor=successor)
+
+    async def _install(self, volume: _Volume) -> None:
+        kept_as = volume.claim.move.kept_as
+        install = pb.VolumeInstall(filled=self._filled, kept_as=kept_as, mark=self._mark(volume))
+        call = pb.VolumeCall(name=volume.key.name, install=install)
+        await complete_call(self._store.view, self._agents, self._target, call)
+
+    async def _copy(self, volume: _Volume) -> None:
+        volume.state = pb.VOLUME_MOVE_STATE_COPYING
+        volume.copied_bytes = 0
         inputs = InputPipe()
         checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        for ended in await first_of(self._read(inputs, checksum), self._write(inputs, checksum)):
+        reading = self._read(volume, inputs, checksum)
+        for ended in await first_of(reading, self._write(volume, inputs, checksum)):
             ended.result()
 
     async def _stop_users(self) -> None:
@@ -134,7 +174,7 @@ class _Move:
                     if is_restore_elsewhere:
                         # The source's data is not needed, and the orchestrator replaces its tasks.
                         return
-                    raise FailedPrecondition(f"node {self._claim.spec.hostname} is down")
+                    raise FailedPrecondition(f"node {self._source_hostname} is down")
                 await self._store.batch(
                     stop(task.id, self._now())
                     if task.one_off
@@ -145,36 +185,36 @@ class _Move:
                 await watcher.changed()
 
     def _users_on_source(self) -> list[pb.Task]:
-        users = users_of(self._store.view, self._key)
-        return [task for task in users if task.node_id == self._source and is_occupying(task)]
+        users = {task.id: task for each in self._volumes for task in users_of(self._store.view, each.key)}
+        return [task for task in users.values() if task.node_id == self._source and is_occupying(task)]
 
-    async def _read(self, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
-        """Ends only by an error: the move is over when the target says so."""
-        async with aclosing(self._call(self._source, pb.VolumeCall(export=True))) as responses:
+    async def _read(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
+        """Ends only by an error: the copy is complete when the target says so."""
+        async with aclosing(self._call(self._source, volume, pb.VolumeCall(export=True))) as responses:
             async for response in responses:
                 # Once, since each access copies it.
                 if data := response.data:
-                    self._copied_bytes += len(data)
+                    volume.copied_bytes += len(data)
                     await inputs.put(pb.ExecInput(stdin=data))
                 elif response.is_done:
-                    self._state = pb.VOLUME_MOVE_STATE_VERIFYING
+                    volume.state = pb.VOLUME_MOVE_STATE_VERIFYING
                     await inputs.put(pb.ExecInput(stdin_closed=True))
                 elif response.checksum:
                     checksum.set_result(response.checksum)
         if not checksum.done():
-            raise FailedPrecondition(f"node {self._claim.spec.hostname} did not finish the copy")
+            raise FailedPrecondition(f"node {self._source_hostname} did not finish the copy")
         await asyncio.Future()
 
-    async def _write(self, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
+    async def _write(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
         """The target gives the data the volume's name only once both nodes have the same checksum."""
-        call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=self._claim.move.labels))
-        async with aclosing(self._call(self._target, call, inputs)) as responses:
+        call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=volume.claim.move.labels))
+        async with aclosing(self._call(self._target, volume, call, inputs)) as responses:
             async for response in responses:
                 if response.checksum:
                     if response.checksum != await checksum:
                         raise FailedPrecondition(
-                            "the copy differs from the original: something wrote to the volume meanwhile, "
-                            "or the target's file system cannot store all of its attributes"
+                            f"the copy differs from the original: something wrote to {volume.key.name} "
+                            "meanwhile, or the target's file system cannot store all of its attributes"
                         )
                     await inputs.put(pb.ExecInput(commit=True))
                 elif response.is_done:
@@ -185,11 +225,12 @@ class _Move:
         """Stores the progress for whoever watches. Raises FailedPrecondition when a user cancels the move."""
 
         def report(tx: Transaction) -> None:
-            claim = self._current(tx)
-            if (claim.move.state, claim.move.copied_bytes) != (self._state, self._copied_bytes):
-                with tx.edit(claim) as changed:
-                    changed.move.state = self._state
-                    changed.move.copied_bytes = self._copied_bytes
+            for volume in self._volumes:
+                claim = _current(tx, volume)
+                if (claim.move.state, claim.move.copied_bytes) != (volume.state, volume.copied_bytes):
+                    with tx.edit(claim) as changed:
+                        changed.move.state = volume.state
+                        changed.move.copied_bytes = volume.copied_bytes
 
         while True:
             await asyncio.sleep(PROGRESS_SECONDS)
@@ -198,40 +239,35 @@ class _Move:
                 await self._store.update(report)
 
     def _finish(self, tx: Transaction) -> None:
-        claim = self._current(tx)
-        node = tx.get(pb.Node, self._target)
-        if node is None:
-            raise FailedPrecondition("the target node was removed")
-        with tx.edit(claim) as changed:
-            changed.move.state = pb.VOLUME_MOVE_STATE_DONE
-            changed.move.copied_bytes = self._copied_bytes
-            del changed.voided_marks[:]
-        write_claim(tx, self._key, node, has_data=True)
-
-    def _current(self, tx: Transaction) -> pb.VolumeClaim:
-        claim = tx.get(pb.VolumeClaim, self._claim.id)
-        if claim is None or not self._is_own_attempt(claim) or claim.move.is_cancelled:
-            raise FailedPrecondition("the move was cancelled")
-        return claim
-
-    def _is_own_attempt(self, claim: pb.VolumeClaim) -> bool:
-        return is_moving(claim) and _attempt(claim) == _attempt(self._claim)
+        for volume in self._volumes:
+            claim = _current(tx, volume)
+            node = tx.get(pb.Node, self._target)
+            if node is None:
+                raise FailedPrecondition("the target node was removed")
+            with tx.edit(claim) as changed:
+                changed.move.state = pb.VOLUME_MOVE_STATE_DONE
+                changed.move.copied_bytes = volume.copied_bytes
+                del changed.voided_marks[:]
+            write_claim(tx, volume.key, node, has_data=True)
 
     async def _abort(self, reason: str) -> None:
-        """Ends the move with the claim still on the source, and removes what the target has received."""
-        has_failed = False
+        """Ends the move with the claims still on the source, and removes what the target has received."""
+        failed: list[_Volume] = []
 
         def fail(tx: Transaction) -> None:
-            nonlocal has_failed
-            claim = tx.get(pb.VolumeClaim, self._claim.id)
-            # The last step may have been committed although its answer was lost.
-            if claim is not None and (has_failed := self._is_own_attempt(claim)):
+            failed.clear()
+            for volume in self._volumes:
+                claim = tx.get(pb.VolumeClaim, volume.claim.id)
+                # The last step may have been committed although its answer was lost.
+                if claim is None or not _is_own_attempt(claim, volume):
+                    continue
+                failed.append(volume)
                 with tx.edit(claim) as changed:
                     changed.move.state = pb.VOLUME_MOVE_STATE_FAILED
                     changed.move.error = reason
                     if self._source != self._target:
                         # The source may be marked already, but it still has the current data.
-                        changed.voided_marks[:] = [self._mark_id]
+                        changed.voided_marks[:] = [volume.mark_id]
 
         while True:
             try:
@@ -239,19 +275,37 @@ class _Move:
                 break
             except SwarmletError:
                 await asyncio.sleep(RETRY_SECONDS)
-        if not has_failed:
+        if not failed:
             return
-        log.warning("volume not moved", volume=self._key.name, reason=reason)
-        # Mostly there is nothing to remove. If the target is away, the next attempt replaces what it has.
-        await self._discard(pb.VolumeCall(name=self._key.name, move_id=self._claim.move.id, remove=True))
+        log.warning("volume not moved", volume=self._names, reason=reason)
+        # If the target is away, the next attempt replaces what it has. All removals are sent at once, so that
+        # none of them comes after a copy of that attempt.
+        removals = (pb.VolumeCall(name=v.key.name, move_id=v.claim.move.id, remove=True) for v in failed)
+        await asyncio.gather(*map(self._discard, removals))
 
     async def _discard(self, removal: pb.VolumeCall) -> None:
         with suppress(SwarmletError):
             await complete_call(self._store.view, self._agents, self._target, removal)
 
     def _call(
-        self, node_id: str, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput] | None = None
+        self,
+        node_id: str,
+        volume: _Volume,
+        call: pb.VolumeCall,
+        inputs: AsyncIterator[pb.ExecInput] | None = None,
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        call.name = self._key.name
-        call.move_id = self._claim.move.id
+        call.name = volume.key.name
+        call.move_id = volume.claim.move.id
         return call_node(self._store.view, self._agents, node_id, call, inputs)
+
+
+def _current(tx: Transaction, volume: _Volume) -> pb.VolumeClaim:
+    """Returns the volume's claim. Raises FailedPrecondition if a user has cancelled its move."""
+    claim = tx.get(pb.VolumeClaim, volume.claim.id)
+    if claim is None or not _is_own_attempt(claim, volume) or claim.move.is_cancelled:
+        raise FailedPrecondition("the move was cancelled")
+    return claim
+
+
+def _is_own_attempt(claim: pb.VolumeClaim, volume: _Volume) -> bool:
+    return is_moving(claim) and claim.move.operation_id == volume.claim.move.operation_id

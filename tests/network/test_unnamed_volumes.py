@@ -79,8 +79,8 @@ def test_volume_of_a_service_that_is_pinned_later_is_moved_with_it(lab):
     volumes = lab.until(lambda: len(found := listed(lab, "late.1 at")) == 2 and found, "both claims")
     (other,) = {"manager1", "worker1"} - {volumes[0]["Node"]}
 
-    for volume in volumes:
-        lab.swarmlet("volume", "move", volume["Name"], other, timeout=120)
+    said = lab.swarmlet("volume", "move", volumes[0]["Name"], other, timeout=120)
 
+    assert all(f"Volume {volume['Name']} is on {other}." in said for volume in volumes)
     assert [task["Node"] for task in lab.until(lambda: lab.tasks("late"), "its task")] == [other]
     assert rows_of(lab, "late") == ["row"] * 2

@@ -1,9 +1,13 @@
-"""Checks that a volume can be moved, and stores the move in its claim, for `manager.volume_mover`."""
+"""Checks that volumes can be moved, and stores the move in their claims, for `manager.volume_mover`.
+
+A volume and its companions (`volume_companions`) begin in one transaction, and have one operation id.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
@@ -11,10 +15,11 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.updatestate import UPDATING
-from swarmlet.control.agents import AgentCaller
+from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.operations.volume_calls import call_node
+from swarmlet.control.operations.volume_companions import describe_move, with_companions
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
-from swarmlet.placement.fit import model_task, why_never_fit
+from swarmlet.placement.fit import model_task, why_never_fit, why_unfit
 from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -24,6 +29,7 @@ from swarmlet.store.volumes import (
     claim_of,
     holders_of,
     is_superseded,
+    is_unwritten,
     users_of,
     way_off_node,
     write_claim,
@@ -36,10 +42,32 @@ SPARE_BYTES = 16 << 20
 _MAKE_FIT = "choose another node, or first let the service run on both"
 
 
+class _Occupied(FailedPrecondition):
+    """The target has a volume of that name already."""
+
+
+@dataclass
+class _Plan:
+    """What one request moves."""
+
+    source: pb.Node
+    target: pb.Node
+    moves: dict[VolumeKey, pb.VolumeMove] = field(default_factory=dict)
+    """That of the requested volume comes first."""
+    staying: dict[VolumeKey, str] = field(default_factory=dict)
+    """The companions that cannot move, each with the reason."""
+
+    def keys(self, view: Tables, key: VolumeKey, *, takes_others: bool) -> list[VolumeKey]:
+        return with_companions(view, key, self.source, self.target, self.staying) if takes_others else [key]
+
+
 async def move_volume(
     store: Store, agents: AgentCaller, request: pb.MoveVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
-    """Yields one response, once the move has begun. Raises NotFound, InvalidArgument, FailedPrecondition."""
+    """Yields one response: a proposal, or that the move has begun.
+
+    Raises NotFound, InvalidArgument, FailedPrecondition.
+    """
     view = store.view
     key = key_of(request.name, request.replica)
     if not request.operation_id:
@@ -49,24 +77,105 @@ async def move_volume(
     elif store.operation_index(request.operation_id) is None:
         require_claims(view)
         target = find_host(view, request.node, own_id=own_id)
-        source = _check(view, key, target)
-        move = await _survey(view, agents, key, source, target)
+        if request.takes_others and (response := _earlier_move(view, key, target)):
+            yield response
+            return
+        plan = await _plan(view, agents, key, target, takes_others=request.takes_others)
+        claim_ids = [each.claim_id for each in plan.moves]
+        is_accepted = not request.takes_others or set(request.accepted_claim_ids) == set(claim_ids)
+        if not is_accepted and (warnings := _warnings(view, plan)):
+            yield pb.MoveVolumeResponse(is_proposal=True, claim_ids=claim_ids, warnings=warnings)
+            return
+        await store.update(lambda tx: _begin(tx, key, plan, request), operation_id=request.operation_id)
+    yield _begun(view, key)
+
+
+def _earlier_move(view: Tables, key: VolumeKey, target: pb.Node) -> pb.MoveVolumeResponse | None:
+    """Answers for a volume that is on its way to the target, or has got there, perhaps as a companion.
+
+    So a script that moves a service's volumes one by one does not fail at the second.
+    """
+    claim = claim_of(view, key)
+    if claim is None:
+        # A folder without data is not copied: the target has made it from the project's files.
+        is_used_there = any(is_desired(task) and task.node_id == target.id for task in users_of(view, key))
+        is_there = is_used_there and is_unwritten(view, key.name)
+        return pb.MoveVolumeResponse(was_moved=True) if is_there else None
+    move = claim.move
+    if move.target_node_id != target.id or move.filled_volume or move.is_cancelled:
+        return None
+    response = _begun(view, key)
+    response.was_moved = move.state == pb.VOLUME_MOVE_STATE_DONE and claim.spec.node_id == target.id
+    return response if response.was_moved or is_moving(claim) else None
+
+
+def _begun(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
+    """Describes the volume's last move, with all volumes that belong to it."""
+    move = (claim_of(view, key) or pb.VolumeClaim()).move
+    others = [
+        VolumeKey(claim.spec.name, claim.spec.replica)
+        for claim in view.volume_claims
+        if claim.move.operation_id == move.operation_id != "" and claim.id != key.claim_id
+    ]
+    keys = [key, *sorted(others)]
+    users = [task for each in keys for task in users_of(view, each) if is_desired(task)]
+    service_ids, warnings = starting_services(view, users, move.target_node_id)
+    return pb.MoveVolumeResponse(
+        claim_id=key.claim_id,
+        claim_ids=[each.claim_id for each in keys],
+        operation_id=move.operation_id,
+        service_ids=service_ids,
+        warnings=warnings,
+    )
+
+
+async def _plan(
+    view: Tables, agents: AgentCaller, key: VolumeKey, target: pb.Node, *, takes_others: bool
+) -> _Plan:
+    """Checks the move of the volume and its companions. Raises NotFound and FailedPrecondition."""
+    check_not_moving(view, key.name)
+    plan = _Plan(_source(view, key), target)
+    while unplanned := [k for k in plan.keys(view, key, takes_others=takes_others) if k not in plan.moves]:
+        each = unplanned[0]
+        try:
+            _check(view, each, plan.source, target)
+            plan.moves[each] = await _survey(view, agents, each, plan)
+        except (FailedPrecondition, NotFound) as error:
+            if each == key or isinstance(error, TransientError):
+                raise
+            # The service would wait for a claimed volume. A user may accept that only if it is easy to end.
+            if claim_of(view, each) is not None and not isinstance(error, _Occupied):
+                raise FailedPrecondition(
+                    f"volume {key.name} can only move together with {each.name}: {error.message}"
+                ) from error
+            plan.staying[each] = error.message
+    return plan
+
+
+def _warnings(view: Tables, plan: _Plan) -> list[str]:
+    """Returns what a user has to know before the move begins."""
+    warnings = describe_move(view, plan.moves, plan.staying, plan.target)
+    tasks = {slot_key(task): task for key in plan.moves for task in following_tasks(view, key)}
+    beside = [task for task in view.tasks.find("node", plan.target.id) if slot_key(task) not in tasks]
+    if reason := why_unfit(plan.target, tasks.values(), beside=beside):
+        warnings.append(f"{reason}, so it will have nowhere to run until there is room")
+    return warnings
+
+
+def _begin(transaction: Transaction, key: VolumeKey, plan: _Plan, request: pb.MoveVolumeRequest) -> None:
+    # The state may have changed while the nodes were asked.
+    view = transaction.view
+    target = find_host(view, plan.target.id, own_id="")
+    source = _source(view, key)
+    keys = plan.keys(view, key, takes_others=request.takes_others)
+    if source.id != plan.source.id or set(keys) != plan.moves.keys():
+        raise FailedPrecondition(f"the claim or the users of volume {key.name} have just changed: try again")
+    for each, move in plan.moves.items():
+        _check(view, each, source, target)
         move.operation_id = request.operation_id
         move.id = move.id or request.operation_id
-
-        def begin(transaction: Transaction) -> None:
-            # The state may have changed while the nodes were asked.
-            present_source = _check(view, key, find_host(view, target.id, own_id=own_id))
-            if present_source.id != source.id:
-                raise FailedPrecondition(f"the claim of volume {key.name} has just changed: try again")
-            write_claim(transaction, key, source, has_data=True)
-            _store_move(transaction, key, move)
-
-        await store.update(begin, operation_id=request.operation_id)
-    users = [task for task in users_of(view, key) if is_desired(task)]
-    target_id = (claim_of(view, key) or pb.VolumeClaim()).move.target_node_id
-    service_ids, warnings = starting_services(view, users, target_id)
-    yield pb.MoveVolumeResponse(claim_id=key.claim_id, service_ids=service_ids, warnings=warnings)
+        write_claim(transaction, each, source, has_data=True)
+        _store_move(transaction, each, move)
 
 
 def starting_services(view: Tables, users: Sequence[pb.Task], node_id: str) -> tuple[list[str], list[str]]:
@@ -160,10 +269,9 @@ def _cancel(transaction: Transaction, key: VolumeKey) -> None:
         changed.move.is_cancelled = True
 
 
-def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
-    """Checks the move against the swarm's state, and returns the source node."""
+def _check(view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node) -> None:
+    """Checks the move of one volume against the swarm's state."""
     check_not_moving(view, key.name)
-    source = _source(view, key)
     hostname = view.hostname(target.id)
     if source.id == target.id:
         raise FailedPrecondition(f"volume {key.name} is on {hostname} already")
@@ -185,7 +293,6 @@ def _check(view: Tables, key: VolumeKey, target: pb.Node) -> pb.Node:
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
     if reason := why_never_fit(target, following_tasks(view, key)):
         raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_MAKE_FIT}")
-    return source
 
 
 def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
@@ -243,10 +350,10 @@ def _source(view: Tables, key: VolumeKey) -> pb.Node:
     return node
 
 
-async def _survey(
-    view: Tables, agents: AgentCaller, key: VolumeKey, source: pb.Node, target: pb.Node
-) -> pb.VolumeMove:
-    """Checks the move against what the two nodes report, and returns its record."""
+async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _Plan) -> pb.VolumeMove:
+    """Checks the move of one more volume against what the two nodes report, and returns its record."""
+    source = plan.source
+    target = plan.target
     call = pb.VolumeCall(name=key.name, inspect=True)
     (old,) = [answer.facts async for answer in call_node(view, agents, source.id, call)]
     (new,) = [answer.facts async for answer in call_node(view, agents, target.id, call)]
@@ -264,13 +371,15 @@ async def _survey(
     is_leftover = earlier.state == pb.VOLUME_MOVE_STATE_FAILED and earlier.id == new.move_id
     earlier_id = earlier.id if is_leftover else ""
     if new.exists and not earlier_id:
-        raise FailedPrecondition(
+        raise _Occupied(
             f"node {hostname} has a volume {key.name} already; if its data is not needed: "
             f'"swarmlet volume rm --node {hostname} {key.name}"'
         )
-    if new.free_bytes < old.size_bytes + SPARE_BYTES:
+    needed_bytes = old.size_bytes + sum(move.size_bytes for move in plan.moves.values())
+    if new.free_bytes < needed_bytes + SPARE_BYTES:
+        subject = "with the others it takes" if plan.moves else "it takes"
         raise FailedPrecondition(
-            f"node {hostname} has no room for volume {key.name}: it takes {format_size(old.size_bytes, 3)}, "
+            f"node {hostname} has no room for volume {key.name}: {subject} {format_size(needed_bytes, 3)}, "
             f"and {format_size(new.free_bytes, 3)} are free"
         )
     return pb.VolumeMove(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -102,11 +102,12 @@ def import_archive(
 def move(
     options: GlobalOptions, /, args: tuple[str, ...], cancel: bool, replica: int | None, **given: Any
 ) -> None:
-    """Move a volume and its services to another node
+    """Move a volume to another node, with its services and their other volumes
 
-    Stops the tasks that use the volume, copies and verifies it, and starts them on NODE. The old copy is
-    marked as superseded, and stays until you remove it with "volume rm --node". If anything fails, the tasks
-    start again where they were. A service with several volumes stays down until you have moved all of them.
+    Stops the tasks that use the volumes, copies and verifies them, and starts the tasks on NODE. The old
+    copies are marked as superseded, and stay until you remove them with "volume rm --node". If anything
+    fails, no volume moves, and the tasks start again where they were. If other volumes have to move too, or
+    cannot, the command says so first, and asks at a terminal.
     """
     from swarmlet.cli.output.screen import display_for
 
@@ -115,26 +116,68 @@ def move(
     name, node = (*args, "")[:2]
     client = options.connect()
     request = pb.MoveVolumeRequest(
-        operation_id=os.urandom(16).hex(), name=name, node=node, replica=replica or 0, cancel=cancel
+        operation_id=os.urandom(16).hex(),
+        name=name,
+        node=node,
+        replica=replica or 0,
+        cancel=cancel,
+        takes_others=True,
     )
-    *_, begun = client.stream(client.control.MoveVolume, lambda: request)
+    begun = _begin_move(client, request)
     if cancel or given["detach"]:
-        warn([] if cancel else begun.warnings, "WARNING: ")
         click.echo(name)
         return
-    warn(begun.warnings, "WARNING: ")
-    display = display_for(quiet=given["quiet"])
-    with may_be_left("volume ls"):
-        try:
-            claim = follow_move(client, begun.claim_id, request.operation_id, display)
-        finally:
-            display.close()
-    old = claim.move.source_hostname
-    if claim.move.state != pb.VOLUME_MOVE_STATE_DONE:
-        raise CliError(f"volume {name} was not moved, and its services stay on {old}: {claim.move.error}")
-    click.echo(f"Volume {name} is on {claim.spec.hostname}.")
-    click.echo(f"To remove its old copy: swarmlet volume rm --node {old} {name}")
+    if begun.was_moved:
+        click.echo(f"Volume {name} is on {node} already.")
+    else:
+        display = display_for(quiet=given["quiet"])
+        with may_be_left("volume ls"):
+            try:
+                claims = _follow_move(client, begun, display)
+            finally:
+                display.close()
+        _report_move(claims)
     wait_for_users(client, begun.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
+
+
+def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeResponse:
+    """Sends the request, and again once the user knows what else it does. Raises CliError."""
+    from swarmlet.cli.losses import Warnings
+
+    warnings = Warnings()
+    response: pb.MoveVolumeResponse
+    while True:
+        *_, response = client.stream(client.control.MoveVolume, lambda: request)
+        if not response.is_proposal:
+            break
+        warnings.give(response.warnings, asks=True)
+        request.accepted_claim_ids[:] = response.claim_ids
+    if not (request.cancel or warnings.given):
+        warn(response.warnings, "WARNING: ")
+    if not response.claim_ids:
+        # An older leader moves only the one volume.
+        response.claim_ids.append(response.claim_id)
+        response.operation_id = request.operation_id
+    return response
+
+
+def _report_move(claims: Sequence[pb.VolumeClaim]) -> None:
+    """Says where the volumes of a move that has ended are. Raises CliError if one was not moved."""
+    old = claims[0].move.source_hostname
+    moved = [claim for claim in claims if claim.move.state == pb.VOLUME_MOVE_STATE_DONE]
+    failed = [claim for claim in claims if claim.move.state != pb.VOLUME_MOVE_STATE_DONE]
+    for claim in moved:
+        click.echo(f"Volume {claim.spec.name} is on {claim.spec.hostname}.")
+    if failed:
+        names = ", ".join(claim.spec.name for claim in failed)
+        subject = f"volume {names} was" if len(failed) == 1 else f"volumes {names} were"
+        whose = "its" if len(failed) == 1 else "their"
+        # Only an older leader that has taken over moves some of them without the others.
+        outcome = f"{whose} services wait" if moved else f"{whose} services stay on {old}"
+        raise CliError(f"{subject} not moved, and {outcome}: {failed[0].move.error}")
+    copies = "its old copy" if len(moved) == 1 else "the old copies"
+    names = " ".join(claim.spec.name for claim in moved)
+    click.echo(f"To remove {copies}: swarmlet volume rm --node {old} {names}")
 
 
 def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout | None, quiet: bool) -> None:
@@ -152,28 +195,38 @@ def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout
     wait_for_services(client, services, timeout=timeout, quiet=quiet)
 
 
-def follow_move(client: Client, claim_id: str, operation_id: str, display: Display) -> pb.VolumeClaim:
-    """Shows the move's progress; returns the claim once the move has ended."""
+def _follow_move(client: Client, begun: pb.MoveVolumeResponse, display: Display) -> list[pb.VolumeClaim]:
+    """Shows the move's progress; returns its claims once it has ended."""
     from swarmlet.rules.volumes import is_moving
 
+    known: dict[str, pb.VolumeClaim] = {}
     for response in client.stream(client.control.Watch, lambda: pb.WatchRequest(kinds=["volume_claim"])):
-        for claim in (e.object.volume_claim for e in response.events if e.object.volume_claim.id == claim_id):
-            state = claim.move
-            if state.operation_id != operation_id:
-                raise CliError('the volume was claimed or moved again meanwhile: see "swarmlet volume ls"')
-            if not is_moving(claim):
-                is_done = state.state == pb.VOLUME_MOVE_STATE_DONE
-                display.show(
-                    claim.spec.name,
-                    f"copied and verified {format_size(state.size_bytes, 3)}" if is_done else "failed",
-                )
-                found: pb.VolumeClaim = claim
-                return found
-            if state.state == pb.VOLUME_MOVE_STATE_COPYING:
-                copied = min(state.copied_bytes, state.size_bytes)
-                text = f"copying {format_size(copied, 3)} of {format_size(state.size_bytes, 3)}"
-                display.show(claim.spec.name, text, share=copied / max(state.size_bytes, 1))
-            else:
-                is_stopping = state.state == pb.VOLUME_MOVE_STATE_STOPPING
-                display.show(claim.spec.name, "stopping its tasks" if is_stopping else "verifying the copy")
+        for claim in (event.object.volume_claim for event in response.events):
+            if claim.id in begun.claim_ids:
+                known[claim.id] = claim
+        if response.continues or len(known) < len(begun.claim_ids):
+            continue
+        claims = [known[claim_id] for claim_id in begun.claim_ids]
+        if any(claim.move.operation_id != begun.operation_id for claim in claims):
+            raise CliError('the volume was claimed or moved again meanwhile: see "swarmlet volume ls"')
+        text, share = _progress([claim.move for claim in claims])
+        display.show(", ".join(claim.spec.name for claim in claims), text, share=share)
+        if not any(map(is_moving, claims)):
+            return claims
     raise CliError('the connection was lost; the move goes on: see "swarmlet volume ls"')
+
+
+def _progress(moves: Sequence[pb.VolumeMove]) -> tuple[str, float | None]:
+    """Returns what the moves are doing, and while they copy, how much of that is done."""
+    states = {move.state for move in moves}
+    size_bytes = sum(move.size_bytes for move in moves)
+    if pb.VOLUME_MOVE_STATE_FAILED in states:
+        return "failed", None
+    if states == {pb.VOLUME_MOVE_STATE_DONE}:
+        return f"copied and verified {format_size(size_bytes, 3)}", None
+    if states == {pb.VOLUME_MOVE_STATE_STOPPING}:
+        return "stopping its tasks", None
+    if min(states) == pb.VOLUME_MOVE_STATE_VERIFYING:
+        return "verifying the copy", None
+    copied = sum(min(move.copied_bytes, move.size_bytes) for move in moves)
+    return f"copying {format_size(copied, 3)} of {format_size(size_bytes, 3)}", copied / max(size_bytes, 1)

@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.control.operations.volume_moves import move_volume
-from tests.builders import GIB, a_task
+from tests.builders import GIB, a_service, a_task
 from tests.unit.control.volumes import a_database, desk_with
 
 
@@ -75,3 +75,52 @@ async def test_nothing_else_changes_a_volume_or_its_users_while_it_is_moved():
     ):
         with pytest.raises(FailedPrecondition, match="volume data is being moved"):
             await call
+
+
+def with_two_volumes(**placement):
+    service = a_database(**placement)
+    service.spec.task_template.container_spec.mounts.add(
+        type=pb.MOUNT_TYPE_VOLUME, source="logs", target="/l"
+    )
+    return in_use(service)
+
+
+async def propose(desk, nodes):
+    request = pb.MoveVolumeRequest(operation_id="all", name="data", node="b", takes_others=True)
+    return await anext(move_volume(desk.store, nodes, request, own_id="a"))
+
+
+async def test_the_target_needs_room_for_all_volumes_together():
+    desk = desk_with(*with_two_volumes())
+    await desk.control.claim_volume(pb.ClaimVolumeRequest(name="logs", node="a"))
+
+    with pytest.raises(FailedPrecondition, match=r"room for volume logs: with the others it takes 2\.15GB"):
+        await propose(desk, Nodes())
+
+
+async def test_an_unpinned_volume_that_cannot_come_along_is_named_before_anything_begins():
+    desk = desk_with(*with_two_volumes())
+
+    response = await propose(desk, Nodes())
+
+    assert response.is_proposal and not desk.store.view.volume_claims.count("moving", True)
+    assert "db will not find the data of its volume logs on b" in response.warnings[0]
+
+
+async def test_a_target_that_is_full_of_other_tasks_is_named_before_anything_begins():
+    database, other = a_database(), a_service("other")
+    for service in (database, other):
+        service.spec.task_template.resources.reservations.memory_bytes = 5 * GIB
+    desk = desk_with(*in_use(database), other, a_task(other, node_id="b", state=pb.TASK_STATE_RUNNING))
+
+    response = await propose(desk, Nodes())
+
+    assert response.is_proposal and "insufficient resources" in response.warnings[0]
+
+
+async def test_an_older_client_moves_one_volume_as_it_can_follow_only_that():
+    desk = desk_with(*with_two_volumes())
+
+    await move(desk, Nodes(b=pb.VolumeFacts(free_bytes=9 * GIB)))
+
+    assert [claim.spec.name for claim in desk.store.view.volume_claims] == ["data"]

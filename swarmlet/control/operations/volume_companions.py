@@ -1,0 +1,140 @@
+"""Which volumes have to move together, and what a user is told about that before a move begins.
+
+A task needs all its volumes on one node. So a move takes along the other volumes of the services that mount
+the volume, and then those of the services that mount one of these. They are its *companions*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired
+from swarmlet.placement.fit import model_task
+from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_moving, is_path
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import (
+    awaited_claims,
+    claim_of,
+    claimable_keys,
+    users_of,
+    way_off_node,
+    written_copies,
+)
+from swarmlet.util.plurals import plural
+from swarmlet.util.quantities import format_size
+
+
+def with_companions(
+    view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node, staying: Collection[VolumeKey]
+) -> list[VolumeKey]:
+    """Returns the volume, and then its companions on the source. `staying` cannot move, and bring none."""
+    keys = [key]
+    # The list grows while it is read.
+    for each in keys:
+        for task in _tasks_of(view, [each]):
+            for other in claimable_keys(view, task):
+                is_new = other not in keys and other not in staying
+                if is_new and _has_to_move(view, other, task, source, target):
+                    keys.append(other)
+    return keys
+
+
+def describe_move(
+    view: Tables,
+    moves: Mapping[VolumeKey, pb.VolumeMove],
+    staying: Mapping[VolumeKey, str],
+    target: pb.Node,
+) -> list[str]:
+    """Says what the move does besides moving its first volume, and which services it leaves without data.
+
+    `staying` are the companions that cannot move, each with the reason.
+    """
+    tasks = _tasks_of(view, moves)
+    texts = list(_describe_companions(view, moves, tasks))
+    for task in tasks:
+        texts.extend(_describe_missing(view, task, moves, staying, target))
+    return list(dict.fromkeys(texts))
+
+
+def _describe_companions(
+    view: Tables, moves: Mapping[VolumeKey, pb.VolumeMove], tasks: list[pb.Task]
+) -> Iterator[str]:
+    first, *others = moves
+    if not others:
+        return
+    needing = (task for task in tasks if first in claimable_keys(view, task))
+    split = [task for task in needing if set(others).intersection(claimable_keys(view, task))]
+    size = format_size(sum(move.size_bytes for move in moves.values()), 3)
+    yield (
+        f"moving volume {first.name} alone would leave {_services(split)} nowhere to run with all its data, "
+        f"so the move includes {', '.join(key.name for key in others)}"
+    )
+    yield f"this stops {_services(tasks)} until all volumes are copied ({size})"
+
+
+def _describe_missing(
+    view: Tables,
+    task: pb.Task,
+    moving: Collection[VolumeKey],
+    staying: Mapping[VolumeKey, str],
+    target: pb.Node,
+) -> Iterator[str]:
+    """Names the task's data that does not come along."""
+    hostname = view.hostname(target.id)
+    for claim in awaited_claims(view, task, target.id):
+        key = VolumeKey(claim.spec.name, claim.spec.replica)
+        if key in moving:
+            continue
+        way = way_off_node(view, claim.spec, claim.spec.node_id, hostname)
+        way = f"{staying[key]}; then {way}" if key in staying else way
+        yield (
+            f"service {task.service_name} will have nowhere to run until its {describe_claimed(key.name)} "
+            f"is on {hostname} too: {way}"
+        )
+    for key in claimable_keys(view, task):
+        if key in staying and claim_of(view, key) is None:
+            yield (
+                f"service {task.service_name} will not find the data of its volume {key.name} on {hostname}: "
+                f"{staying[key]}"
+            )
+
+
+def _services(tasks: Iterable[pb.Task]) -> str:
+    names = sorted({task.service_name for task in tasks})
+    return f"{plural(len(names), 'service')} {', '.join(names)}"
+
+
+def _tasks_of(view: Tables, keys: Collection[VolumeKey]) -> list[pb.Task]:
+    """Returns the tasks that follow one of the volumes.
+
+    A service that is stopped, or a job between its runs, is represented by the task that it would get.
+    """
+    tasks = [task for key in keys for task in users_of(view, key) if is_desired(task) and not task.one_off]
+    for service in view.services:
+        is_global = service.spec.mode.WhichOneof("mode") in ("global", "global_job")
+        if is_global or not service.spec.task_template.container_spec.mounts:
+            continue
+        if any(map(is_desired, view.tasks.find("service", service.id))):
+            continue
+        for key in keys:
+            model = model_task(service, (key.replica or 1, ""))
+            if key in claimable_keys(view, model):
+                tasks.append(model)
+    return tasks
+
+
+def _has_to_move(view: Tables, key: VolumeKey, task: pb.Task, source: pb.Node, target: pb.Node) -> bool:
+    """Whether the task has this volume's data on the source, and it is not on its way to the target."""
+    if is_path(key.name):
+        return False
+    if (claim := claim_of(view, key)) is not None:
+        is_on_its_way = is_moving(claim) and claim.move.target_node_id == target.id
+        return claim.spec.node_id == source.id and not is_on_its_way
+    # Without a claim the task would not wait for the volume, but start with an empty one.
+    claims = (each.spec for each in view.volume_claims.find("name", key.name) if not each.spec.released)
+    if any(spec.node_id == source.id for spec in claims):
+        # That copy is another replica's.
+        return False
+    holders = [node.id for node in written_copies(view, key.name)]
+    return source.id in holders and (task.node_id == source.id or len(holders) == 1)
