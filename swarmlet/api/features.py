@@ -63,6 +63,8 @@ PATH_CLAIMS_LEVEL = 6
 RUN_SPECS_LEVEL = 6
 SAVED_FILES_LEVEL = 6
 COMPOSE_IMPORT_LEVEL = 6
+REBALANCE_RESULTS_LEVEL = 7
+"""Leaders of this level store how a rebalance has ended, so a command can wait for that."""
 DATA_FOLDERS_LEVEL = 7
 """Nodes of this level keep an image's files out of a project's data folders, and join nested ones.
 

@@ -37,10 +37,17 @@ def why_unfit(
     """Says why the node cannot run all these tasks at once, beside the given ones; empty if it can."""
     account = NodeInfo(node, beside)
     for task in tasks:
-        if reason := Pipeline(task, filters).rejection_reason(account):
-            return f"service {task.service_name} cannot run on {node.description.hostname} ({reason})"
+        if reason := why_unfit_now(account, task, filters=filters):
+            return reason
         account.reserve(task)
     return ""
+
+
+def why_unfit_now(account: NodeInfo, task: pb.Task, *, filters: Sequence[Filter] = FILTERS) -> str:
+    """Says why the node cannot run the task beside those that its account has; empty if it can."""
+    reason = Pipeline(task, filters).rejection_reason(account)
+    hostname = account.node.description.hostname
+    return f"service {task.service_name} cannot run on {hostname} ({reason})" if reason else ""
 
 
 def why_never_fit(

@@ -282,7 +282,7 @@ def test_a_node_with_two_pinned_members_is_not_rebooted(tell):
 def test_a_rebalance_keeps_the_old_task_until_the_new_one_has_lasted(tell):
     async def story(operator):
         await operator.run("node update --availability active m0")
-        await operator.run("service rebalance")
+        await operator.run("service rebalance --detach")
         await asyncio.sleep(8.0)
         assert "until its successor has run for 10s" in operator.waits()[0]
 

@@ -215,6 +215,7 @@ class Services(ControlBase):
             raise FailedPrecondition("only replicated services can be rebalanced")
         changed = deepcopy(current)
         changed.rebalance_asked.FromDatetime(self.now())
+        changed.ClearField("rebalance_result")
         return changed
 
     def _promoted(self, current: pb.Service) -> pb.Service:

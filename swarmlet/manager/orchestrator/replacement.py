@@ -83,8 +83,8 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bo
     if is_leaving:
         return _may_leave_later(s, new, plan)
     if new.status.state == pb.TASK_STATE_NEW and new.status.err and is_allocated(s.view, s.service):
-        # The networks have no address for both.
-        return False
+        # The networks have no address for both. A rebalance is not worth a gap.
+        return bool(new.moves_from)
     if not new.takes_place_of or not _is_prepared(s, new) or s.takeovers_left <= 0:
         return True
     if not s.budget.allows(old):

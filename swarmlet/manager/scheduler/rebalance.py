@@ -1,48 +1,46 @@
-"""Evens out the tasks of replicated services over the nodes, if a user or the cluster's spec asks for it.
+"""Moves tasks of replicated services to other nodes, if a user or the cluster's spec asks for it.
 
-One task after the other gets a successor in its slot, which the scheduler places as any
-other, and which takes over once it runs. A task is moved only if it helps: in the first
-placement preference that tells the two nodes apart (else by node), the service must have at
-least two tasks more on the old side. Nothing is moved while a service is updated or not all
-of it runs. A replica whose hostname names its slot stops before its successor starts.
+A task gets a successor in its slot, which takes over once it runs. A replica whose hostname names its slot
+stops before its successor starts. `balance` chooses the moves. First each service is spread. Then the nodes
+are evened out, but only with the services that a user has asked for: that may run a single replica twice for
+a moment, and closes its connections.
 
-Keys are service ids, and "all" for the services of a cluster that is rebalanced automatically.
+There is one key, and a pass begins at most one move, so each move knows of those before it.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
-from swarmlet.manager.orchestrator.budget import Budget
-from swarmlet.manager.orchestrator.tasks import mode_of, new_task, stop, time_of
+from swarmlet.manager.orchestrator.budget import Budget, Missing, until
+from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, Plan, edit
-from swarmlet.manager.scheduler.spread import Branch, spread_labels
-from swarmlet.placement.filters import Pipeline
-from swarmlet.placement.node_set import NodeSet
-from swarmlet.rules.constraints import node_fact
+from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
+from swarmlet.placement.node_set import FAILURES_WINDOW, NodeSet
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
-from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data
 from swarmlet.store.watch import Change
 
-ALL = "all"
+KEY = "rebalance"
 POLL_INTERVAL = timedelta(minutes=1)
 """How often a cluster that is rebalanced automatically is looked through."""
+BUSY_POLL_INTERVAL = timedelta(seconds=1)
+"""How often while moves are under way or due."""
+REQUESTS_GAP_MAX = timedelta(seconds=1)
+"""A command asks for its services one by one. Moves are chosen when no more requests come."""
 PAUSE = timedelta(seconds=5)
 """Between two moves of one service."""
 MOVES_MAX = 3
 """At a time, in the whole cluster."""
 MOVE_TIME_MAX = timedelta(minutes=2)
 """After which a task that does not come to run elsewhere stays where it is."""
-DIFFERENCE_MIN = 2
 
 
 class Rebalancer:
@@ -54,112 +52,158 @@ class Rebalancer:
     def keys(self, change: Change) -> Iterable[Key]:
         match change.current:
             case pb.Service() as service:
-                return [service.id] if service.HasField("rebalance_asked") else []
+                return [KEY] if service.HasField("rebalance_asked") else []
             case pb.Task() as task:
-                return [task.service_id] if task.moves_from else []
+                return [KEY] if task.moves_from else []
             case pb.Node() as node:
                 took_tasks = isinstance(change.old, pb.Node) and takes_tasks(change.old)
-                return [ALL] if takes_tasks(node) and not took_tasks else []
+                return [KEY] if takes_tasks(node) and not took_tasks else []
             case pb.Cluster():
-                return [ALL]
+                return [KEY]
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
-        return [ALL, *(service.id for service in view.services if service.HasField("rebalance_asked"))]
+        return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
-        if key == ALL:
-            if not _is_rebalanced(view):
-                return Plan()
-            return Plan(requeue=now + POLL_INTERVAL, others=[service.id for service in view.services])
-        service = view.services.get(str(key))
-        if service is None or not (service.HasField("rebalance_asked") or _is_rebalanced(view)):
-            return Plan()
-        if mode_of(service) != "replicated" or service.update_status.state in (*UPDATING, *PAUSED):
-            return Plan()
-        tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
-        if not all(map(is_running, tasks)) or len(tasks) != service.spec.mode.replicated.replicas:
-            moving = (task for task in tasks if task.moves_from and not is_running(task))
-            overdue = [stop(t.id, now) for t in moving if now - time_of(t.created_at) > MOVE_TIME_MAX]
-            return Plan([*overdue, _end(service)] if overdue else [], requeue=now + PAUSE)
-        last_move = max((time_of(task.running_since) for task in tasks if task.moves_from), default=None)
-        is_soon = last_move is not None and now - PAUSE < last_move <= now
-        if is_soon or view.tasks.count("moving", True) >= MOVES_MAX:
-            return Plan(requeue=now + PAUSE)
-        budget = Budget(view, service, now)
-        if budget.is_set and len(budget.missing_besides([])) >= max(budget.limit, 1):
-            # The orchestrator would keep the old task, and the move would run out of time.
-            return Plan(requeue=now + PAUSE)
-        return Plan(gradual=self._move_one(view, service, tasks, now))
-
-    def _move_one(
-        self, view: Tables, service: pb.Service, tasks: list[pb.Task], now: datetime
-    ) -> Iterator[Edit | None]:
-        yield from self._node_set.refresh(view)
-        # Its data would stay behind.
-        placement = service.spec.task_template.placement
-        stays = placement.sticky_volumes or any(
-            claimed_keys(view, task)
-            or (
-                not ignores_claims(placement) and (data_storages(view, task.spec) or unnamed_data(view, task))
-            )
-            for task in tasks
-        )
-        task = None if stays else (yield from self._misplaced(service, tasks, now))
-        if task is not None:
-            yield _move(task, now)
-        else:
-            yield _end(service)
-
-    def _misplaced(
-        self, service: pb.Service, tasks: list[pb.Task], now: datetime
-    ) -> Generator[None, None, pb.Task | None]:
-        """The task that should move to another node, if there is one."""
-        accounts = self._node_set.accounts
-        tasks = [task for task in tasks if task.node_id in accounts]
-        if not tasks:
-            return None
-        # The constraints that tasks were made with may have changed since, without an update of the tasks.
-        successor = pb.Task()
-        successor.CopyFrom(tasks[0])
-        successor.spec.CopyFrom(service.spec.task_template)
-        labels = spread_labels(successor)
-        pipeline = Pipeline(successor)
-        tree = Branch(successor, accounts.values(), labels, {})
-        yield from tree.grow(pipeline, now)
-        best = yield from tree.take(successor, pipeline)
-        if best is None:
-            return None
-        best.account.release(best)
-
-        def places(node: pb.Node) -> list[tuple[str, ...]]:
-            """Returns the spread groups of the node, from the widest to the node itself."""
-            facts = [node_fact(node, label) or "" for label in labels]
-            return [tuple(facts[: depth + 1]) for depth in range(len(facts))] + [(*facts, node.id)]
-
-        counts = Counter(place for task in tasks for place in places(accounts[task.node_id].node))
-        target = places(best.account.node)
-
-        def gain(task: pb.Task) -> int:
-            for place, other in zip(places(accounts[task.node_id].node), target, strict=True):
-                if place != other:
-                    return counts[place] - counts[other]
-            return 0
-
-        def order(task: pb.Task) -> tuple[int, int, int]:
-            return gain(task), counts[places(accounts[task.node_id].node)[-1]], task.slot
-
-        task = max(tasks, key=order)
-        return task if gain(task) >= DIFFERENCE_MIN else None
+        is_automatic = (view.cluster() or pb.Cluster()).spec.orchestration.rebalance
+        plan = Plan(requeue=now + POLL_INTERVAL if is_automatic else None)
+        services = [
+            service
+            for service in view.services
+            if (is_automatic or service.HasField("rebalance_asked")) and mode_of(service) == "replicated"
+        ]
+        if services:
+            plan.gradual = _Pass(view, self._node_set, plan, now).run(services)
+        return plan
 
 
-def _is_rebalanced(view: Tables) -> bool:
-    cluster = view.cluster()
-    return cluster is not None and cluster.spec.orchestration.rebalance
+class _Pass:
+    def __init__(self, view: Tables, node_set: NodeSet, plan: Plan, now: datetime) -> None:
+        self._view = view
+        self._node_set = node_set
+        self._plan = plan
+        self._now = now
+
+    def run(self, services: Sequence[pb.Service]) -> Iterator[Edit | None]:
+        """Begins the next move, or ends the requests once there is none."""
+        last_request = max(time_of(service.rebalance_asked) for service in services)
+        if not is_over(last_request + REQUESTS_GAP_MAX, REQUESTS_GAP_MAX, self._now):
+            self._plan.requeue_at(last_request + REQUESTS_GAP_MAX)
+            return
+        yield from self._node_set.refresh(self._view)
+        arriving = list(filter(is_arriving, self._view.tasks.find("moving", True)))
+        self._book(arriving)
+        candidates = []
+        for service in services:
+            replicas = Replicas(self._view, service)
+            if (yield from self._takes_part(replicas)):
+                candidates.append(replicas)
+            yield None
+        balance = Balance(self._view, self._node_set.accounts, candidates, self._now)
+        requested = [replicas for replicas in candidates if replicas.is_requested]
+        move = yield from self._next_move(balance, candidates)
+        if move is not None and self._is_due(move.replicas) and len(arriving) < MOVES_MAX:
+            yield _move(move.task, move.target.id, self._now)
+        if move is not None or any(replicas.is_moving for replicas in requested):
+            self._plan.requeue_at(self._now + BUSY_POLL_INTERVAL)
+            return
+        # All at once: until now, another service's move could have made one of these helpful.
+        for replicas in requested:
+            yield _end(replicas.service, pb.RebalanceResult(reason=balance.why_stay(replicas)))
+
+    def _book(self, arriving: Iterable[pb.Task]) -> None:
+        """Counts the successors that the scheduler has not placed yet on the nodes that they are to get."""
+        for task in arriving:
+            if not task.node_id and (account := self._node_set.accounts.get(task.moves_to)):
+                self._node_set.booked.append(account.reserve(task))
+
+    def _next_move(
+        self, balance: Balance, services: Sequence[Replicas]
+    ) -> Generator[None, None, Move | None]:
+        """Returns a move that is due if there is one, else one to wait for."""
+        later = None
+        for replicas in services:
+            move = yield from balance.spreading_move(replicas)
+            if move is not None and self._is_due(replicas):
+                return move
+            later = later or move
+            yield None
+        if later is not None:
+            return later
+        requested = [replicas for replicas in services if replicas.is_requested]
+        # A service with other replicas notices a move least.
+        requested.sort(key=lambda each: (len(each.tasks) == 1, each.is_moving, each.service.spec.name))
+        return (yield from balance.evening_move(requested))
+
+    def _takes_part(self, replicas: Replicas) -> Generator[Edit, None, bool]:
+        """Whether tasks of the service may be moved in this pass. If not, stores why for the user."""
+        service = replicas.service
+        is_updated = service.update_status.state in (*UPDATING, *PAUSED) or is_held_back(service)
+        failed = None if is_updated else self._failed_successor(replicas)
+        if failed is not None:
+            if is_desired_up(failed):
+                yield stop(failed.id, self._now)
+            if replicas.is_requested:
+                reason = _describe_failure(self._view, failed)
+                yield _end(service, pb.RebalanceResult(reason=reason, has_failed=True))
+            return False
+        awaited = " until its update has ended" if is_updated else self._awaited(replicas)
+        if not awaited:
+            return True
+        self._plan.requeue_at(self._now + PAUSE)
+        result = pb.RebalanceResult(reason=f"{service.spec.name} waits{awaited}, and is rebalanced then")
+        if replicas.is_requested and service.rebalance_result != result:
+            yield _note(service, result)
+        return False
+
+    def _failed_successor(self, replicas: Replicas) -> pb.Task | None:
+        """Returns a task that has not come to run in the place of the one that it was to move."""
+        for task in replicas.successors:
+            age = self._now - time_of(task.created_at)
+            if is_arriving(task) and age > MOVE_TIME_MAX:
+                return task
+            # Without a request, the next attempt comes after a while.
+            counts = replicas.is_of_request(task) if replicas.is_requested else age < FAILURES_WINDOW
+            old = self._view.tasks.get(task.moves_from)
+            if counts and not is_desired(task) and old is not None and is_running(old):
+                return task
+        return None
+
+    def _awaited(self, replicas: Replicas) -> str:
+        """Says what has to happen before the service is rebalanced, if that may take long; else empty."""
+        are_up = all(is_running(task) or is_arriving(task) for task in replicas.tasks)
+        if not are_up or len(replicas.tasks) != replicas.service.spec.mode.replicated.replicas:
+            return " until all its replicas run"
+        return until(each for each in self._beyond_budget(replicas.service) if each.is_stalled)
+
+    def _beyond_budget(self, service: pb.Service) -> list[Missing]:
+        """Returns the missing replicas if the orchestrator would keep the old task of a move for them."""
+        budget = Budget(self._view, service, self._now)
+        missing = budget.missing_besides([]) if budget.is_set else []
+        return missing if len(missing) >= max(budget.limit, 1) else []
+
+    def _is_due(self, replicas: Replicas) -> bool:
+        """Whether a move of the service may begin now."""
+        if replicas.is_moving or is_unseen(replicas.service) or self._beyond_budget(replicas.service):
+            return False
+        arrivals = (time_of(task.running_since) for task in replicas.tasks if task.moves_from)
+        return all(is_over(at + PAUSE, PAUSE, self._now) for at in arrivals)
+
+
+def _describe_failure(view: Tables, successor: pb.Task) -> str:
+    old = view.tasks.get(successor.moves_from) or pb.Task()
+    minutes = MOVE_TIME_MAX.total_seconds() / 60
+    cause = successor.status.err or (
+        f"it did not run within {minutes:.0f} minutes" if is_arriving(successor) else "it has ended"
+    )
+    target = view.hostname(successor.node_id or successor.moves_to)
+    stays = f", and stays on {view.hostname(old.node_id)}" if is_running(old) else ""
+    return f"{successor.name} could not be moved to {target}{stays}: {cause}"
 
 
 @edit
-def _move(tx: Transaction, planned: pb.Task, now: datetime) -> None:
+def _move(tx: Transaction, planned: pb.Task, node_id: str, now: datetime) -> None:
     task = tx.get(pb.Task, planned.id)
     service = tx.get(pb.Service, planned.service_id)
     if task is None or service is None or not is_running(task) or service.update_status.state in UPDATING:
@@ -171,17 +215,31 @@ def _move(tx: Transaction, planned: pb.Task, now: datetime) -> None:
         return
     successor = new_task(tx, service, slot=task.slot, has_to_wait=True, now=now)
     successor.moves_from = task.id
+    successor.moves_to = node_id
     successor.takes_place_of = task.id if has_slot_hostname(task.spec) else ""
     tx.create(successor)
 
 
 @edit
-def _end(tx: Transaction, planned: pb.Service) -> None:
+def _note(tx: Transaction, planned: pb.Service, result: pb.RebalanceResult) -> None:
+    """Stores what the user's request waits for."""
+    if (service := _still_requested(tx, planned)) is not None:
+        with tx.edit(service) as changed:
+            changed.rebalance_result.CopyFrom(result)
+
+
+@edit
+def _end(tx: Transaction, planned: pb.Service, result: pb.RebalanceResult) -> None:
     """Clears the user's request, which is met as far as it can be."""
+    if (service := _still_requested(tx, planned)) is not None:
+        with tx.edit(service) as changed:
+            changed.ClearField("rebalance_asked")
+            changed.rebalance_result.CopyFrom(result)
+
+
+def _still_requested(tx: Transaction, planned: pb.Service) -> pb.Service | None:
+    """Returns the service, unless its request has ended or a newer one has come."""
     service = tx.get(pb.Service, planned.id)
     if service is None or not service.HasField("rebalance_asked"):
-        return
-    if service.rebalance_asked != planned.rebalance_asked:
-        return
-    with tx.edit(service) as changed:
-        changed.ClearField("rebalance_asked")
+        return None
+    return service if service.rebalance_asked == planned.rebalance_asked else None

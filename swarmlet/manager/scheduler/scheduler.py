@@ -116,7 +116,9 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     for group in _group_equivalent(waiting):
         others = []
         for task in _with_inherited(p.view, group):
-            if not ((yield from _wait_for_absent(p, task)) or (yield from _place_with_volumes(p, task))):
+            if (yield from _wait_for_absent(p, task)) or (yield from _place_moved(p, task)):
+                continue
+            if not (yield from _place_with_volumes(p, task)):
                 others.append(task)
         yield from _place(p, others)
         yield None
@@ -178,6 +180,19 @@ def _wait_for_absent(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bo
             yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
             return True
     return False
+
+
+def _place_moved(p: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
+    """Places the task on the node that a rebalance has chosen; False if there is none, or it fits no more."""
+    account = p.node_set.accounts.get(task.moves_to)
+    if account is None or not Pipeline(task).passes(account):
+        return False
+    binding = p.bindings.of(task)
+    if binding.keys or binding.node_id or binding.problem or binding.lacks_share(account.node):
+        # Data decides.
+        return False
+    yield _reserve(p, account.reserve(task), binding)
+    return True
 
 
 def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:

@@ -24,7 +24,7 @@ from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import detach_flag, quiet_flag
 from swarmlet.cli.losses import ALLOW_FLAG, Warnings, allow_flag, losses_of, refuse_data_loss
 from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import print_each, resolve_files, warn
+from swarmlet.cli.requests import resolve_files, warn
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
 
@@ -227,24 +227,6 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
         _report(client, reference, client.update(pb.Service, reference, force, losses_shown=True), given)
 
     for_each(args, begin)
-
-
-@click.command("rebalance", cls=Command, usage="[SERVICE...]", completes=_complete)
-@click.pass_obj
-def rebalance(options: GlobalOptions, args: tuple[str, ...]) -> None:
-    """Spread the tasks of replicated services over the nodes
-
-    Without arguments those of all services. One task of a service after the other is
-    started elsewhere and then stopped where it was, in the background, and only where it
-    helps. "swarmlet service ps" shows it.
-    """
-    client = options.connect()
-    replicated = (
-        found.spec.name
-        for found in (() if args else client.find(pb.Service))
-        if found.spec.mode.WhichOneof("mode") == "replicated"
-    )
-    print_each(args or replicated, lambda reference: client.update(pb.Service, reference, rebalance=True))
 
 
 def _update(client: Client, reference: str, edit: Callable[[pb.Service], None]) -> pb.UpdateServiceResponse:

@@ -52,7 +52,7 @@ _ELSEWHERE = {
         "Let an update that is held at its canaries replace the other tasks",
     ),
     "rebalance": Lazy(
-        "swarmlet.cli.commands.service.change",
+        "swarmlet.cli.commands.service.rebalance",
         "rebalance",
         "Spread the tasks of replicated services over the nodes",
     ),

@@ -346,7 +346,7 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
 @click.option(
     "--rebalance",
     type=click.Choice(["on", "off"]),
-    help="Spread tasks again when nodes have unequal numbers of them (default off)",
+    help="Keep the replicas of each service spread over the nodes (default off)",
 )
 @click.option("--router-constraint-add", multiple=True, help="Run the router only on nodes that satisfy this")
 @click.option("--router-constraint-rm", multiple=True, help="Remove a constraint of the router")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from typing import Any
 
 import pytest
 
 from swarmlet.api import pb
-from tests.builders import NOW, a_node, a_service
+from swarmlet.api.taskstate import is_running
+from tests.builders import GIB, a_node, a_service
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
 
 
@@ -21,7 +23,7 @@ def send_request(cluster: Cluster, name: str = "web") -> None:
     def change(tx: Any) -> None:
         service = pb.Service()
         service.CopyFrom(cluster.service(name))
-        service.rebalance_asked.FromDatetime(NOW)
+        service.rebalance_asked.FromDatetime(cluster.now)
         tx.update(service)
 
     cluster.commit(change)
@@ -150,6 +152,7 @@ def test_a_task_that_does_not_come_to_run_elsewhere_stays_where_it_is() -> None:
         cluster.run(80)
 
         assert {task.id for task in cluster.running()} == before
+        assert cluster.service().rebalance_result.has_failed
 
 
 def test_a_cluster_may_be_rebalanced_by_itself() -> None:
@@ -172,6 +175,133 @@ def test_a_node_that_was_drained_gets_tasks_as_soon_as_it_takes_them_again() -> 
         cluster.run(10)
 
         assert per_node(cluster) == [1, 1, 1]
+
+
+def crowded(*services: pb.Service, nodes: str = "bc") -> Cluster:
+    """A cluster in which node a has all tasks. Of the others, b is in its zone."""
+    cluster = Cluster(a_node("a", labels={"zone": "x"}), *services)
+    cluster.run(10)
+    for name in nodes:
+        cluster.add(a_node(name, labels={"zone": "x" if name == "b" else "y"}))
+    return cluster
+
+
+def small(count: int, **spec: Any) -> list[pb.Service]:
+    return [a_service(f"small{number}", 1, **spec) for number in range(count)]
+
+
+def rebalance_all(cluster: Cluster, seconds: float = 120) -> None:
+    for service in list(cluster.view.services):
+        send_request(cluster, service.spec.name)
+    cluster.run(seconds)
+    assert not any(service.HasField("rebalance_asked") for service in cluster.view.services)
+
+
+def loads(cluster: Cluster) -> list[int]:
+    counts = Counter(task.node_id for task in cluster.view.tasks if is_running(task))
+    return sorted(counts[node.id] for node in cluster.view.nodes)
+
+
+def moves(cluster: Cluster) -> list[str]:
+    return [task.name for task in cluster.view.tasks if task.moves_from]
+
+
+def test_services_with_one_replica_even_out_the_nodes_with_the_fewest_moves() -> None:
+    with crowded(*small(8), a_service("web", 4)) as cluster:
+        rebalance_all(cluster)
+
+        assert loads(cluster) == [4, 4, 4] and per_node(cluster) == [1, 1, 2]
+        assert len(moves(cluster)) == 8
+
+
+def test_a_preference_does_not_keep_single_replicas_from_an_empty_node_of_their_zone() -> None:
+    template = pb.TaskSpec()
+    template.placement.preferences.add().spread.spread_descriptor = "node.labels.zone"
+    with crowded(*small(6, task_template=template)) as cluster:
+        rebalance_all(cluster)
+
+        assert loads(cluster) == [2, 2, 2]
+
+
+def test_the_setting_moves_no_single_replica() -> None:
+    with crowded(*small(4)) as cluster:
+        turn_on(cluster)
+        cluster.run(200)
+
+        assert loads(cluster) == [0, 0, 4]
+
+
+def test_replicas_stay_apart_although_their_node_is_full_of_other_tasks() -> None:
+    with crowded(*small(4), a_service("web", 2), nodes="b") as cluster:
+        send_request(cluster)
+        cluster.run(60)
+
+        assert per_node(cluster) == [1, 1]
+        assert "would spread its replicas less evenly" in cluster.service().rebalance_result.reason
+
+
+def test_two_moves_do_not_count_on_the_same_room() -> None:
+    template = pb.TaskSpec()
+    template.resources.reservations.memory_bytes = GIB
+    with crowded(*small(6, task_template=template), nodes="") as cluster:
+        cluster.add(a_node("tiny", memory=GIB))
+        rebalance_all(cluster)
+
+        assert loads(cluster) == [1, 5] and len(moves(cluster)) == 1
+        assert "insufficient resources" in cluster.service("small5").rebalance_result.reason
+
+
+def with_mount(**mount: Any) -> dict[str, Any]:
+    container = pb.ContainerSpec(image="image", mounts=[pb.Mount(target="/d", **mount)])
+    return {"task_template": pb.TaskSpec(container_spec=container, placement=pb.Placement(pin_volumes=False))}
+
+
+@pytest.mark.parametrize(
+    ("spec", "reason"),
+    [
+        (with_mount(type=pb.MOUNT_TYPE_VOLUME, source="data"), "its data is there"),
+        (with_mount(type=pb.MOUNT_TYPE_VOLUME, source="site", read_only=True), "mounts that node's site"),
+        (with_mount(type=pb.MOUNT_TYPE_BIND, source="/srv/site", read_only=True), "that node's /srv/site"),
+        (
+            {"endpoint_spec": {"ports": [{"target_port": 80, "publish_mode": pb.PUBLISH_MODE_HOST}]}},
+            "reach it",
+        ),
+        ({"task_template": {"restart_policy": {"condition": pb.RESTART_CONDITION_NONE}}}, "only once"),
+        ({"task_template": {"container_spec": {"hostname": "m{{.Task.Slot}}"}}}, "would have to stop first"),
+        (
+            {"task_template": {"placement": {"constraints": ["node.hostname==a"]}}},
+            "constraints not satisfied",
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_single_replica_that_is_bound_to_its_node_stays_and_says_why(spec: Any, reason: str) -> None:
+    service = a_service("web", 1)
+    service.spec.MergeFrom(pb.ServiceSpec(**spec))
+    with crowded(*small(2), service) as cluster:
+        send_request(cluster)
+        cluster.run(10)
+
+        assert moves(cluster) == []
+        assert cluster.service().rebalance_result.reason.startswith("web stays on a: ")
+        assert reason in cluster.service().rebalance_result.reason
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_mix_of_services_comes_to_rest_and_no_replica_moves_twice(seed: int) -> None:
+    rng = random.Random(seed)
+    services = [a_service(f"s{number}", rng.choice([1, 1, 1, 2, 3, 5])) for number in range(8)]
+    for service in services:
+        placement = service.spec.task_template.placement
+        placement.constraints.extend(rng.choice([[], [], ["node.labels.zone==x"], ["node.hostname!=c"]]))
+        if rng.random() < 0.4:
+            placement.preferences.add().spread.spread_descriptor = "node.labels.zone"
+    with crowded(*services, nodes="bcd") as cluster:
+        rebalance_all(cluster)
+
+        assert set(Counter(moves(cluster)).values()) == {1}
+        is_even = loads(cluster)[-1] - loads(cluster)[0] <= 1
+        assert is_even or any(service.rebalance_result.reason for service in cluster.view.services)
 
 
 def turn_on(cluster: Cluster) -> None:

@@ -1,0 +1,133 @@
+"""`swarmlet service rebalance`: asks the leader for it, and says what moves and what stays.
+
+Standard output has only the names of the services, for scripts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from swarmlet.api.features import REBALANCE_RESULTS_LEVEL
+from swarmlet.cli import pb
+from swarmlet.cli.errors import CliError, fail_with, failures_of
+from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.framework.completion import names
+from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import hostnames, warn
+from swarmlet.cli.wait.timeout import may_be_left
+from swarmlet.util.plurals import counted
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import Client
+
+
+@click.command("rebalance", cls=Command, usage="[OPTIONS] [SERVICE...]", completes=names("services"))
+@BoolFlag.option("-d", "--detach", help="Exit at once, instead of waiting for the moves")
+@click.pass_obj
+def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> None:
+    """Spread the tasks of replicated services over the nodes
+
+    Without arguments those of all services. First each service is spread, and then tasks move from the
+    fullest nodes to the emptiest, also those of services with one replica. A task is started on its new node
+    before it is stopped on the old one. Tasks with data stay where they are.
+    """
+    client = options.connect()
+    replicated = (
+        found.spec.name
+        for found in (() if args else client.find(pb.Service))
+        if found.spec.mode.WhichOneof("mode") == "replicated"
+    )
+    requested: list[pb.Service] = []
+
+    def request(reference: str) -> None:
+        requested.append(client.update(pb.Service, reference, rebalance=True).service)
+        click.echo(reference)
+
+    errors = failures_of(request, args or replicated)
+    if requested and not detach:
+        errors += _wait(client, requested)
+    fail_with(errors)
+
+
+def _wait(client: Client, requested: Sequence[pb.Service]) -> list[str]:
+    """Prints the moves as they end, and then what stays. Returns the failures."""
+    if client.get(pb.Cluster).feature_level < REBALANCE_RESULTS_LEVEL:
+        warn(['Until all managers are upgraded, this goes on in the background: see "swarmlet service ps".'])
+        return []
+    progress = _Progress(requested, hostnames(client))
+    with may_be_left("service ps SERVICE"):
+        for response in client.stream(
+            client.control.Watch, lambda: pb.WatchRequest(kinds=["service", "task"])
+        ):
+            progress.apply(response)
+            if response.continues:
+                continue
+            warn(progress.new_moves())
+            if progress.has_ended:
+                break
+        else:
+            raise CliError('the connection was lost; the rebalance goes on: see "swarmlet service ps"')
+    results = progress.results()
+    warn(f"{each.reason}." for each in results if each.reason and not each.has_failed)
+    summary = f"Moved {counted(len(progress.moved), 'task')}."
+    if not any(each.reason for each in results):
+        summary += " No other move of these services would make the nodes more even."
+    warn([summary])
+    return [each.reason for each in results if each.has_failed]
+
+
+class _Progress:
+    """The requested services and their tasks, as a watch shows them."""
+
+    def __init__(self, requested: Sequence[pb.Service], hosts: dict[str, str]) -> None:
+        self._requested = {service.id: service for service in requested}
+        self._hosts = hosts
+        self._services: dict[str, pb.Service] = {}
+        self._tasks: dict[str, pb.Task] = {}
+        self._arriving: dict[str, pb.Task] = {}
+        self._is_continued = False
+        self.moved: set[str] = set()
+        """The ids of the tasks that have taken over."""
+
+    def apply(self, response: pb.WatchResponse) -> None:
+        if response.snapshot and not self._is_continued:
+            self._services.clear()
+        self._is_continued = response.continues
+        for event in response.events:
+            service, task = event.object.service, event.object.task
+            if service.id in self._requested:
+                self._services[service.id] = service
+                if event.kind == pb.CHANGE_KIND_DELETE:
+                    del self._services[service.id]
+            elif task.service_id in self._requested:
+                self._tasks[task.id] = task
+                requested_at = self._requested[task.service_id].rebalance_asked
+                if task.moves_from and task.created_at.ToNanoseconds() >= requested_at.ToNanoseconds():
+                    self._arriving[task.id] = task
+
+    def new_moves(self) -> Iterator[str]:
+        """Yields a line for each task that has taken over since the last call."""
+        from swarmlet.api.taskstate import is_running
+
+        for task in self._arriving.values():
+            old = self._tasks.get(task.moves_from)
+            if task.id in self.moved or not is_running(task) or (old is not None and is_running(old)):
+                continue
+            self.moved.add(task.id)
+            origin = "" if old is None else f" from {self._hosts.get(old.node_id, old.node_id)}"
+            yield f"{task.name} has moved{origin} to {self._hosts.get(task.node_id, task.node_id)}."
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether each request is met, or waits for something else than moves."""
+        return all(
+            service.version.index >= self._requested[service.id].version.index
+            and (service.HasField("rebalance_result") or not service.HasField("rebalance_asked"))
+            for service in self._services.values()
+        )
+
+    def results(self) -> list[pb.RebalanceResult]:
+        return [each.rebalance_result for each in sorted(self._services.values(), key=lambda s: s.spec.name)]

@@ -1,0 +1,240 @@
+"""Chooses the task that a rebalance moves next, and says why others stay. Changes nothing.
+
+A move helps if it spreads its service better: over the groups of its first placement preference, else of the
+next, else over the nodes. If it changes none of that, it helps if it *evens out* the nodes: the old node has
+at least two tasks more than the new one. Each move so lowers a sum of squares without raising one that counts
+more, and moves cannot go on for ever.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from functools import cache
+from typing import NamedTuple
+
+from swarmlet.api import networks, pb
+from swarmlet.api.taskstate import is_desired, is_desired_up
+from swarmlet.manager.orchestrator.exclusive_resources import is_exclusive
+from swarmlet.manager.scheduler.spread import FAILURES_MAX, spread_labels
+from swarmlet.placement.fit import model_task, why_unfit_now
+from swarmlet.placement.node_set import NodeInfo
+from swarmlet.rules.constraints import node_fact
+from swarmlet.rules.identity import has_slot_hostname
+from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.storage import claimable_names, unnamed_storages
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data, written_copies
+
+DIFFERENCE_MIN = 2
+
+_Place = tuple[str, ...]
+"""A node, or the nodes that are alike in the first preferences."""
+
+
+class Replicas:
+    """The tasks of a replicated service, as they are once its present moves have ended."""
+
+    def __init__(self, view: Tables, service: pb.Service) -> None:
+        self.service = service
+        self.is_requested = service.HasField("rebalance_asked")
+        self.successors = [task for task in view.tasks.find("service", service.id) if task.moves_from]
+        """The tasks that moves have made, also those that have ended."""
+        desired = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
+        replaced = {task.moves_from for task in desired}
+        self.tasks = [task for task in desired if task.id not in replaced]
+        self.is_moving = len(self.tasks) < len(desired) or any(map(is_arriving, self.tasks))
+        # The constraints that tasks were made with may have changed since, without an update of the tasks.
+        self.model = model_task(service, (1, ""), view.networks.get)
+        self.labels = spread_labels(self.model)
+
+    def is_of_request(self, task: pb.Task) -> bool:
+        """Whether the present request has made the task."""
+        is_later = task.created_at.ToNanoseconds() >= self.service.rebalance_asked.ToNanoseconds()
+        return self.is_requested and bool(task.moves_from) and is_later
+
+
+class Move(NamedTuple):
+    replicas: Replicas
+    task: pb.Task
+    target: NodeInfo
+
+
+class Balance:
+    """The nodes in one pass. Its searches yield where planning may pause, and return what they find."""
+
+    def __init__(
+        self, view: Tables, accounts: Mapping[str, NodeInfo], services: Sequence[Replicas], now: datetime
+    ) -> None:
+        self._view = view
+        self._accounts = accounts
+        self._now = now
+        # The accounts count a task that is being moved twice.
+        known = {replicas.service.id for replicas in services}
+        self._loads = Counter(_node_of(t) for replicas in services for t in replicas.tasks if is_desired(t))
+        for node_id, account in accounts.items():
+            counts = account.tasks_by_service.items()
+            self._loads[node_id] += sum(count for service_id, count in counts if service_id not in known)
+        ready = (account for account in accounts.values() if account.is_ready)
+        self._ready = sorted(ready, key=lambda account: (self._loads[account.id], account.tie_breaker))
+        """The emptiest first."""
+
+    def spreading_move(self, replicas: Replicas) -> Generator[None, None, Move | None]:
+        """Returns the best move that spreads the service better."""
+        if self._has_data(replicas):
+            return None
+        # Even if nodes come and go meanwhile, a request moves no replica twice.
+        tasks = [task for task in replicas.tasks if not replicas.is_of_request(task)]
+        for move in self._spreading(replicas, tasks):
+            if not self._why_not_there(move):
+                return move
+            yield None
+        return None
+
+    def evening_move(self, services: Sequence[Replicas]) -> Generator[None, None, Move | None]:
+        """Returns a move that evens out the nodes, from the fullest one. Earlier services are preferred."""
+        by_node: dict[str, list[tuple[Replicas, pb.Task]]] = {}
+        for replicas in services:
+            for task in replicas.tasks:
+                by_node.setdefault(task.node_id, []).append((replicas, task))
+            yield None
+        counts_of = cache(self._counts)
+        for source in reversed(self._ready):
+            for replicas, task in by_node.get(source.id, ()):
+                for move in () if self._why_bound(replicas, task) else self._evening(replicas, task):
+                    if self._keeps_spread(move, counts_of(replicas)) and not self._why_not_there(move):
+                        return move
+                    yield None
+                yield None
+        return None
+
+    def why_stay(self, replicas: Replicas) -> str:
+        """Says why a task of the service is not moved although that would help; empty if it would not."""
+        move = next(self._spreading(replicas, replicas.tasks), None)
+        if move is not None:
+            reason = "its data is there" if self._has_data(replicas) else self._why_not_there(move)
+            return self._stays(move, reason or "it has just been moved")
+        on_ready = (task for task in replicas.tasks if (each := self._account_of(task)) and each.is_ready)
+        fullest = max(on_ready, key=lambda task: self._loads[_node_of(task)], default=None)
+        move = None if fullest is None else next(self._evening(replicas, fullest), None)
+        if move is None:
+            return ""
+        reason = self._why_bound(replicas, move.task) or self._why_not_there(move)
+        return self._stays(move, reason or "a move would spread its replicas less evenly")
+
+    def _stays(self, move: Move, reason: str) -> str:
+        return f"{move.task.service_name} stays on {self._view.hostname(move.task.node_id)}: {reason}"
+
+    def _spreading(self, replicas: Replicas, tasks: Iterable[pb.Task]) -> Iterator[Move]:
+        """Yields the moves of these tasks that spread the service better, to the emptiest places first."""
+        counts = self._counts(replicas)
+        if max(counts.values(), default=0) < DIFFERENCE_MIN:
+            return
+
+        def crowding(account: NodeInfo) -> tuple[int, ...]:
+            return (*(counts[place] for place in _places(replicas, account)), self._loads[account.id])
+
+        placed = [(account, task) for task in tasks if (account := self._account_of(task))]
+        placed.sort(key=lambda each: (crowding(each[0]), each[1].slot))
+        # Of the nodes that are alike in all preferences, only the fullest matters.
+        sources = {_places(replicas, account)[-1][:-1]: task for account, task in placed}
+        for target in sorted(self._ready, key=crowding) if sources else ():
+            moves = [Move(replicas, task, target) for task in sources.values()]
+            best = max(moves, key=lambda move: self._gain(move, counts))
+            if next(filter(None, self._gain(best, counts)), 0) > 0:
+                yield best
+
+    def _evening(self, replicas: Replicas, task: pb.Task) -> Iterator[Move]:
+        """Yields the task's moves that even out the nodes, whatever they do to the service's spread."""
+        for target in self._ready:
+            if self._loads[_node_of(task)] - self._loads[target.id] < DIFFERENCE_MIN:
+                return
+            yield Move(replicas, task, target)
+
+    def _keeps_spread(self, move: Move, counts: Counter[_Place]) -> bool:
+        return min(self._gain(move, counts)) >= 0
+
+    def _gain(self, move: Move, counts: Counter[_Place]) -> tuple[int, ...]:
+        """Returns how much better the service is spread after the move, for each preference and the nodes."""
+        sources = _places(move.replicas, self._accounts[_node_of(move.task)])
+        pairs = zip(sources, _places(move.replicas, move.target), strict=True)
+        return tuple(0 if old == new else counts[old] - counts[new] - 1 for old, new in pairs)
+
+    def _counts(self, replicas: Replicas) -> Counter[_Place]:
+        accounts = filter(None, map(self._account_of, replicas.tasks))
+        return Counter(place for account in accounts for place in _places(replicas, account))
+
+    def _account_of(self, task: pb.Task) -> NodeInfo | None:
+        return self._accounts.get(_node_of(task))
+
+    def _why_not_there(self, move: Move) -> str:
+        """Says why the scheduler would refuse or avoid the target; empty if it would not."""
+        target = move.target
+        hostname = self._view.hostname(target.id)
+        if reason := why_unfit_now(target, move.replicas.model):
+            return reason
+        if target.is_nearly_full:
+            return f"the disk of {hostname} is nearly full"
+        if target.is_unreachable:
+            return f"other nodes cannot reach {hostname}"
+        if target.recent_failures(move.replicas.model, self._now) >= FAILURES_MAX:
+            return f"it keeps failing on {hostname}"
+        return ""
+
+    def _has_data(self, replicas: Replicas) -> bool:
+        """Whether a move would leave data behind."""
+        view = self._view
+        placement = replicas.service.spec.task_template.placement
+        if placement.sticky_volumes or any(claimed_keys(view, task) for task in replicas.tasks):
+            return True
+        has_storage = any(data_storages(view, t.spec) or unnamed_data(view, t) for t in replicas.tasks)
+        return has_storage and not ignores_claims(placement)
+
+    def _why_bound(self, replicas: Replicas, task: pb.Task) -> str:
+        """Says why the task is not moved only to even out the nodes; empty if it may be.
+
+        This is stricter than for spreading. Nothing shows that the service works on another node, and there
+        may be no other replica to answer meanwhile.
+        """
+        view = self._view
+        folders = folder_names(task.spec.container_spec)
+        placement = replicas.service.spec.task_template.placement
+        is_alone = len(replicas.tasks) == 1
+        if placement.sticky_volumes or claimed_keys(view, task) or data_storages(view, task.spec):
+            return "its data is there"
+        for name in claimable_names(task):
+            if name not in folders or written_copies(view, name):
+                return f"it mounts that node's {name}"
+        if unnamed := unnamed_storages(task):
+            return f"it has an anonymous volume at {unnamed[0].target}"
+        if is_exclusive(task):
+            return "it has a device or a volume to itself"
+        if _has_address_of_node(task):
+            return "its clients reach it at that node"
+        if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE:
+            return "it is to run only once"
+        if is_alone and has_slot_hostname(task.spec):
+            return "its only replica would have to stop first, as its hostname names the slot"
+        return "it has just been moved" if replicas.is_of_request(task) else ""
+
+
+def is_arriving(task: pb.Task) -> bool:
+    """Whether a move has made the task, and it does not run yet."""
+    return bool(task.moves_from) and is_desired_up(task) and task.status.state < pb.TASK_STATE_RUNNING
+
+
+def _node_of(task: pb.Task) -> str:
+    return task.node_id or task.moves_to
+
+
+def _places(replicas: Replicas, account: NodeInfo) -> list[_Place]:
+    """Returns the places that the node belongs to, from the widest to the node itself."""
+    facts = [*(node_fact(account.node, label) or "" for label in replicas.labels), account.id]
+    return [tuple(facts[: depth + 1]) for depth in range(len(facts))]
+
+
+def _has_address_of_node(task: pb.Task) -> bool:
+    """Whether the task has a port in host mode, or is on a network of its node."""
+    has_host_port = any(port.publish_mode == pb.PUBLISH_MODE_HOST for port in task.endpoint.ports)
+    return has_host_port or any(networks.is_node_local(each.network) for each in task.networks_attachments)
