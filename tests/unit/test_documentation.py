@@ -105,7 +105,12 @@ def test_every_yaml_block_is_a_compose_file_that_can_be_deployed(block, tmp_path
         service |= {"x-swarmlet": {"backup": {"cron": "0 3 * * *", **given}}} if given else {}
         given = {"services": {"a": service}, "volumes": declared}
     files = dict.fromkeys(("nginx.conf", "site/index.html", "wp-content/index.php", "Dockerfile"), "a")
-    files |= {"db.env": "A=b", "db_password.txt": "a", "staff.htpasswd": f"ann:$2y$05${'a' * 53}"}
+    files |= {
+        ".env": "PASSWORD=a",
+        "db.env": "A=b",
+        "db_password.txt": "a",
+        "staff.htpasswd": f"ann:$2y$05${'a' * 53}",
+    }
 
     assert (
         translated(tmp_path, yaml.safe_dump(given), files).stack.services.keys() == given["services"].keys()

@@ -76,7 +76,7 @@ def check_checkout(project: Path, uses: Sequence[Use]) -> list[Notice]:
         missing += _pointers_of_export(project, uses)
     needed = [each for each in missing if any(_depends(use, each.path) for use in uses)]
     refused = [each for each in needed if each.kind is not _Kind.OUTDATED]
-    problems, notices = _describe(refused), []
+    problems, notices = _describe(refused), list[Notice]()
     for repository, reason in failures.items():
         is_needed = any(use.needs_git and _depends(use, repository) for use in uses)
         (problems if is_needed else notices).append(_describe_failure(repository, reason))

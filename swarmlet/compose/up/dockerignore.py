@@ -6,20 +6,23 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from docker.utils.build import PatternMatcher
 
 
 def ignore_rule(candidates: Sequence[Path]) -> Callable[[Path], bool]:
     """Returns the test for a path relative to the context, by the first of the files that can be read."""
 
     @cache
-    def matcher() -> Callable[[str], bool]:
+    def matcher() -> PatternMatcher:
         # The library takes long to import, and a complete checkout never needs it.
         from docker.utils.build import PatternMatcher
 
-        matches: Callable[[str], bool] = PatternMatcher(_patterns(candidates)).matches
-        return matches
+        return PatternMatcher(_patterns(candidates))
 
-    return lambda path: matcher()(str(path))
+    return lambda path: matcher().matches(str(path))  # type: ignore[arg-type]  # it needs a text
 
 
 def _patterns(candidates: Sequence[Path]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from itertools import product
 
 from swarmlet.api import pb
@@ -62,11 +63,15 @@ class Change:
         # Without mounts, the orphan may still have data in the volumes that its image declares.
         if not places or _has_common_mount(spec, orphan):
             return True
-        staying = (each for each in self.specs_after() if each.name not in self.orphans)
-        is_named = all(source for _, source in places)
-        if is_named and places <= {storage.place for each in staying for storage in _written(each)}:
+        if places <= self._places_in_use:
             return False
         return is_same_program(spec, orphan) or bool(_written(spec))
+
+    @cached_property
+    def _places_in_use(self) -> set[tuple[int, str]]:
+        """The named volumes and paths that services other than orphans write to, after the change."""
+        staying = (each for each in self.specs_after() if each.name not in self.orphans)
+        return {storage.place for each in staying for storage in _written(each) if storage.source}
 
 
 def is_stopped(spec: pb.ServiceSpec) -> bool:

@@ -19,7 +19,7 @@ MOUNT, BUILD = "volumes: ['./site:/site']", "build: ./site"
 def shop(tmp_path, monkeypatch):
     write(tmp_path, {"gitconfig": '[protocol "file"]\nallow = always\n'})
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "gitconfig"))
-    commit(tmp_path / "shop", {"site/index.html": "1", "site/pages/i.js": "1", "docs/a.md": "1"})
+    commit(tmp_path / "shop", {"site/index.html": "1", "site/pages/i.js": "1", "notes/a": "1"})
     monkeypatch.chdir(tmp_path / "shop")
     return tmp_path / "shop"
 
@@ -66,7 +66,7 @@ def test_what_is_not_sent_gets_only_a_notice(clone):
     write(clone, {"site/.dockerignore": "# theme\ntheme\n"})
     unaffected = [
         (BUILD, ""),
-        ("volumes: ['./docs:/docs']", ""),
+        ("volumes: ['./notes:/notes']", ""),
         ("volumes: ['./site:/site', '/site/theme']", ""),
         (MOUNT, "x-swarmlet: {data: [./site/theme]}"),
     ]
@@ -74,7 +74,7 @@ def test_what_is_not_sent_gets_only_a_notice(clone):
     for case in unaffected:
         (notice,) = notices(clone, *case)
         assert "site/theme" in notice.text and not notice.is_destructive
-    assert notices(clone / "docs", "volumes: ['.:/docs']") == []
+    assert notices(clone / "notes", "volumes: ['.:/notes']") == []
 
 
 def test_submodule_is_checked_like_the_project(clone, shop):
@@ -113,7 +113,7 @@ def test_both_ways_out_of_a_deletion_work_and_touch_no_other_file(shop, monkeypa
 @pytest.mark.parametrize(
     "words",
     [
-        "sparse-checkout set --sparse-index docs",
+        "sparse-checkout set --sparse-index notes",
         "sparse-checkout set --no-cone /site/index.html",
         "update-index --skip-worktree site/pages/i.js",
     ],
@@ -155,7 +155,7 @@ def test_checkout_in_which_git_fails_is_refused_if_anything_is_sent(shop, monkey
         (shop.parent / "git").chmod(0o755)
 
     assert reason in refusal(shop) and reason in refusal(shop, BUILD)
-    (notice,) = notices(shop, "configs: [a]", "configs: {a: {file: docs/a.md}}")
+    (notice,) = notices(shop, "configs: [a]", "configs: {a: {file: notes/a}}")
     assert reason in notice.text
 
 
