@@ -1,5 +1,6 @@
 """Ordinary acts on three servers lose no row of a PostgreSQL, and no upload. The tests run in order."""
 
+import re
 import shlex
 import shutil
 
@@ -127,8 +128,9 @@ def test_uploads_survive_a_deployment(shop):
     assert "WARNING" not in shop.up(FILES)
     shop.check("1")
 
-    assert "WARNING" not in shop.up({"site/theme": "2"})
+    said = shop.up({"site/theme": "2"})
 
+    assert re.findall("WARNING: (.*)", said) == ["./site: replacing files that git does not track: theme"]
     shop.check("2")
 
 

@@ -374,10 +374,12 @@ async def test_a_rollback_names_the_files_that_it_brings_back_where_tasks_write(
 
 @story
 async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
-    commit(shop._directory, {".gitignore": "*.key\n", "conf/site": ""})
-    shop.write(**{"conf/tls.key": "only here"})
+    commit(shop._directory, {".gitignore": "*.key\n", "conf/site": "", "conf/big.key": os.urandom(1_100_000)})
     shop.services["web"]["volumes"].append("./conf:/conf:ro")
     await shop.up()
+    (shop._directory / "conf/big.key").unlink()
+    shop.write(**{"conf/tls.key": "only here"})
+    await shop.up("--remove-untracked")
     (shop._directory / "conf/tls.key").unlink()
 
     assert "Keeping the files of conf," in await shop.compose("down")

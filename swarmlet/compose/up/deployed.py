@@ -114,13 +114,17 @@ def untracked_sources(
     volume, the configs tell the next `up` how old its files are.
     """
     archives = find_deployed(services, configs, (), (), 0, read_config).archives
+    used: set[str] = set()
     in_volumes: set[str] = set()
     for service in services:
         container = service.spec.task_template.container_spec
         targets = {mount.target for mount in container.mounts if is_folder(mount)}
+        used.update(each.config_name for each in container.configs)
         in_volumes.update(each.config_name for each in container.configs if each.file.name in targets)
     found = {}
-    for source, parts in _by_source(configs).items():
+    for source, stored in _by_source(configs).items():
+        # An earlier archive of another size has other names, and would bring back what was removed since.
+        parts = [part for part in stored if part.spec.name in used] or stored
         packed = archives[source]() if source in archives else [b"".join(read_config(p.id) for p in parts)]
         members = merged(filter(None, (read_archive(data, Path()) for data in packed))).values()
         is_dated = any(map(_modified_ns, parts)) or any(member.modified_ns for member in members)
