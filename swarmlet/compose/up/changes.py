@@ -45,6 +45,8 @@ class Changes:
     replaced: set[Path] = field(default_factory=set)
     downgraded: set[Path] = field(default_factory=set)
     """Replaced by older ones, since they are listed below `files`."""
+    uncompared: set[Path] = field(default_factory=set)
+    """Sent into a volume of which nobody knows any more what it was sent before."""
     kept: set[Path] = field(default_factory=set)
     """Deployed, and not in this checkout."""
     protected: set[Path] = field(default_factory=set)
@@ -79,6 +81,10 @@ class Changes:
         if self.replaced and not self.is_routine:
             remedy = f"{undo}. This is not said of what is listed {self._below('files', self.replaced)}"
             yield self._notice("replacing files that git does not track", self.replaced, remedy, True)
+        if self.uncompared:
+            text = "the last deployment's files are unknown, so these may replace newer ones"
+            remedy = "If another checkout has newer ones, deploy from there"
+            yield self._notice(text, self.uncompared, remedy, is_destructive=True)
         if self.held_back:
             yield self._notice(
                 "NOT sent, since the deployed files are newer", self.held_back, self._to_send()

@@ -74,6 +74,8 @@ class Contents:
         every = {*members, *self._before}
         self.edited = [path for path in every if _seen(members.get(path)) != _seen(self._before.get(path))]
         self.databases = {path for path, each in members.items() if folders.begins_database(path, each.data)}
+        if not self._deployed and self._sources.was_sent(self._source):
+            self.changes.uncompared = self.changes.unowned
         if is_blind:
             return pack(Archive(members, os.urandom(8).hex()))
         for data, archive in self._deployed.items():

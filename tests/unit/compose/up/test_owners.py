@@ -17,7 +17,7 @@ from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.project_files import folder_names
 from tests.unit.compose.up.projects import commit, write
 from tests.unit.compose.up.test_contents import SQLITE, clone, packed, said, sent
-from tests.unit.compose.up.test_mounts import container_of, deployed_by, mounting
+from tests.unit.compose.up.test_mounts import container_of, deployed_by, laid, mounting
 
 DAY_NS = 86_400 * 10**9
 
@@ -235,6 +235,14 @@ def test_a_checkout_that_is_behind_removes_nothing_that_the_newer_files_may_need
     aged(shop / "d/index", "older", days=1)
 
     assert packed(mounting(shop, "./d:/d:ro", deployed=deployed_by(first))) == packed(first)
+
+
+def test_files_that_cannot_be_compared_any_more_are_named(shop):
+    commit(shop, {"d/code": ""})
+
+    translation = mounting(shop, "./d:/d", files={"d/users": ""}, deployed=laid())
+
+    assert "so these may replace newer ones: users." in said(translation)
 
 
 def test_an_edit_without_git_in_a_read_only_folder_is_routine(shop):
