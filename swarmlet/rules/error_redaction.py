@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 from swarmlet.api import pb
@@ -28,6 +28,7 @@ _NAME = r"[\w./][\w./+-]*+|--[\w-]++"
 _PROGRAM = re.compile(_NAME)
 _SHOWN_START = re.compile(rf"\s*+(?:{_NAME})(?:\s++|=)")
 _TEMPLATE = re.compile(r"\{\{[^{}]*+\}\}")
+_PLAIN_EXIT = re.compile(r"task: non-zero exit \(\d+\)")
 _URL_PASSWORD = re.compile(r"(://[^\s:/@]*+:)[^\s/@]++(?=@)")
 
 
@@ -45,8 +46,15 @@ def redact_error(
 
     `names`, such as the service's, are never masked.
     """
-    if not error:
+    if not error or _PLAIN_EXIT.fullmatch(error):
         return error
+    return _redacted(error, container.SerializeToString(deterministic=True), tuple(scripts), tuple(names))
+
+
+@lru_cache(maxsize=16)
+def _redacted(error: str, spec: bytes, scripts: tuple[str, ...], names: tuple[str, ...]) -> str:
+    """It is cached: a large spec takes a millisecond, and one report may have hundreds of its replicas."""
+    container = pb.ContainerSpec.FromString(spec)
     mounts = (path for mount in container.mounts for path in (mount.source, mount.target))
     # Viewers see these anyway. To hide the image `postgres:17` would give the password `postgres` away.
     public = "\0".join((*names, container.image, container.user, container.dir, container.hostname, *mounts))
