@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import re
 import shutil
@@ -12,10 +13,12 @@ from unittest import mock
 import yaml
 
 from swarmlet.api import pb
+from swarmlet.cli.wait import published_ports
 from swarmlet.compose.up import deployed
 from tests.sim.clusterworld import run_in
 from tests.sim.hosts import EPOCH, manager_on
-from tests.sim.test_daily_work import story
+from tests.sim.test_daily_work import OneShotEngine, story
+from tests.simulated import Behaviour
 from tests.unit.compose.up.projects import commit, git
 
 RUN = ("run", "--rm", "--interactive=false", "--pull=never")
@@ -438,3 +441,29 @@ async def test_a_restart_that_brings_files_hides_no_setting_of_a_flag(shop):
     assert "bringing web.conf" in await shop.compose("restart", "web")
 
     assert "changed outside the files: deploy.labels.team. " in await shop.up("--dry-run")
+
+
+@story
+async def test_up_awaits_a_slow_start_and_tells_it_from_one_that_never_ends(shop):
+    async def up(version, *, listens_after, status=0):
+        ready_at = loop.time() + listens_after
+
+        def probe(*_):
+            is_listening = loop.time() >= ready_at
+            return [], {} if is_listening else {"nothing listens": "unserved-port"}
+
+        shop.services["api"] = {"ports": ["8000:80"], "restart": "always"}
+        with mock.patch.object(published_ports, "_send_request", probe):
+            return await shop.up("api", api=version, status=status)
+
+    loop = asyncio.get_running_loop()
+    assert "Needs attention" not in await up("ok:1", listens_after=25)
+
+    output = await up("ok:2", listens_after=math.inf)
+    assert "- 30 s after its start, nothing listens. With a healthcheck" in output
+    assert "Ports of" not in output
+
+    with mock.patch.object(
+        OneShotEngine, "_behaviour_of_image", lambda *_: Behaviour(run_seconds=15, exit_code=3)
+    ):
+        assert "Service shop_api has not listened yet" in await up("ok:3", listens_after=math.inf, status=1)

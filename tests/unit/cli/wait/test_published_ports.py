@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.wait import progress, published_ports
+from swarmlet.cli.wait import published_ports
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, seen, service, task
 
 
@@ -55,36 +55,6 @@ def test_what_tasks_ran_before_the_ports_are_asked_was_time_to_listen(
 
     assert create(daemon, finding) == (0, "Warning: nothing listens; listen\n")
     assert len(daemon.asked(pb.DiagnoseNetworksRequest)) == 1
-
-
-@pytest.fixture
-def starting(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> pb.Service:
-    """A service that listens on nothing, and is awaited as that of a project is."""
-    monkeypatch.setitem(progress.ServiceWaiter.__init__.__kwdefaults__, "awaits_start", True)
-    published = service(replicas=1)
-    published.endpoint.ports.add(target_port=80, published_port=8080)
-    daemon.watch = [seen(published, task(1), snapshot=True)]
-    finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
-    daemon.diagnosis = [pb.DiagnoseNetworksResponse(diagnosis=pb.NetworkDiagnosis(findings=[finding]))]
-    return published
-
-
-def test_a_slow_start_is_awaited_without_a_warning(daemon: FakeDaemon, starting, monkeypatch) -> None:
-    answers = [([], {}), ([], {"nothing listens": "unserved-port"})]
-    monkeypatch.setattr(published_ports, "_send_request", lambda *_: answers.pop())
-
-    result = daemon.run("service", "create", "-q", "--name", "web", "-p", "8080:80", "nginx")
-
-    assert (result.exit_code, result.stderr, answers) == (0, "", [])
-
-
-def test_a_start_that_never_ends_is_told_with_its_remedy(daemon: FakeDaemon, starting, monkeypatch) -> None:
-    monkeypatch.setattr(published_ports, "STARTING_TIMEOUT_SECONDS", 2.0)
-
-    result = daemon.run("service", "create", "-q", "--name", "web", "-p", "8080:80", "nginx")
-
-    assert result.exit_code == 0
-    assert "2 s after its start, nothing listens; listen. With a healthcheck" in result.stderr
 
 
 def test_other_findings_of_an_older_manager_are_nobodys_business(daemon: FakeDaemon) -> None:
