@@ -81,7 +81,7 @@ def check_checkout(project: Path, uses: Sequence[Use]) -> list[Notice]:
         is_needed = any(use.needs_git and _depends(use, repository) for use in uses)
         (problems if is_needed else notices).append(_describe_failure(repository, reason))
     if problems:
-        lines = [f"{problem.text}. {problem.remedy}" for problem in problems]
+        lines = [f"{problem.text}\n  {problem.remedy}" for problem in problems]
         if any(use.is_context and _depends(use, each.path) for use in uses for each in refused):
             lines.append("What a build does not need can also be listed in its .dockerignore")
         raise FailedPrecondition("\n".join([*lines, "Nothing was changed"]))

@@ -63,7 +63,7 @@ class Checkout:
 def committed_blobs(folder: Path) -> dict[Path, set[str]]:
     """Returns the ids of all contents that each file in the folder has had in a commit. Raises GitFailed."""
     options = ("--raw", "--no-abbrev", "--no-renames", "--relative", "--format=", "--no-show-signature")
-    words = _git(folder, "log", "-z", *options, "--", ".")
+    words = _git(folder, "log", "-z", "--root", *options, "--", ".")
     blobs: dict[Path, set[str]] = {}
     for change, name in zip(words[::2], words[1::2], strict=False):
         blobs.setdefault(folder / name, set()).update(change.split()[2:4])
@@ -101,9 +101,9 @@ def find_checkout(folder: Path, project: Path) -> Checkout | None:
 
 
 def head_commit(folder: Path) -> str:
-    """Returns the commit that is checked out; empty if git cannot say."""
+    """Returns the commit that is checked out; empty if git cannot say, or tracks nothing in the folder."""
     with suppress(GitFailed, OSError):
-        if repository_of(folder) is not None:
+        if repository_of(folder) is not None and _git(folder, "ls-files", "-z"):
             return _word(folder, "rev-parse", "--verify", "--quiet", "HEAD")
     return ""
 

@@ -202,3 +202,9 @@ def test_shallow_clone_that_cannot_tell_lacks_no_commit(shop):
     git(job, "checkout", "FETCH_HEAD")
 
     assert not lacks_commit(job, first) and not lacks_commit(job, second)
+
+
+def test_repository_that_only_lies_around_a_project_gives_it_no_commit(shop):
+    write(shop, {"untracked/compose.yaml": ""})
+
+    assert head_commit(shop / "site") and not head_commit(shop / "untracked")
