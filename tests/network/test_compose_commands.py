@@ -1,6 +1,7 @@
 """The commands of `compose` beside `up`, on two hosts with engines, while the files are edited."""
 
 import os
+import socket
 import subprocess
 
 import pytest
@@ -9,6 +10,8 @@ from swarmlet.cli.images import build
 from swarmlet.compose.convert import Stack
 from tests import docker_client
 from tests.e2e.conftest import running_hosts
+from tests.network.projects import Uploader
+from tests.unit.compose.up.projects import write
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -139,3 +142,58 @@ def test_run_builds_and_a_build_for_another_platform_leaves_that_image_alone(
 
     local = subprocess.check_output(["docker", "inspect", "--format={{.Config.Env}}", "shop-tool"], text=True)
     assert "V=2" in local
+
+
+PORTS = """
+name: shop
+x-quick: &quick
+  image: "base:1"
+  pull_policy: never
+  stop_grace_period: 1s
+  deploy: {update_config: {monitor: 500ms}}
+services:
+  app:
+    <<: *quick
+    command: busybox httpd -f -p 0.0.0.0:80 -h /www
+    environment: {V: "${V:?}"}
+    volumes: ["./www:/www:ro"]
+    ports: [{target: 80, published: 8083, x-swarmlet: {source: preserve}}, "8084:80"]
+  cache:
+    <<: *quick
+    command: busybox sleep 3600
+    depends_on: {app: {condition: service_started, restart: true}}
+  proxy: {<<: *quick, command: busybox sleep 3600, depends_on: [app]}
+"""
+
+
+def test_up_keeps_the_clients_address_and_restarts_the_dependent_that_asks_for_it(lab, compose, tmp_path):
+    script = "#!/bin/sh\nprintf 'Content-Type: text/plain\\r\\n\\r\\n'; echo $REMOTE_ADDR\n"
+    write(tmp_path, {"compose.yaml": PORTS, "www/cgi-bin/who": script})
+    (tmp_path / "www/cgi-bin/who").chmod(0o755)
+    hosts = [Uploader(node["address"].split(":")[0]) for node in lab.status().values()]
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.connect((hosts[0].address, 8083))
+        client = probe.getsockname()[0]
+
+    def seen(port):
+        return {host.first_answer("/cgi-bin/who", port) for host in hosts}
+
+    def replaced_by(*words):
+        before = {key: lab.tasks(f"shop_{key}")[0]["ID"] for key in ("app", "cache", "proxy")}
+        output = compose(*words, errors=True)
+        return [key for key in before if lab.tasks(f"shop_{key}")[0]["ID"] != before[key]], output
+
+    compose("up")
+    assert seen(8083) == {client}
+    assert client not in seen(8084)
+    port = "published=8084,target=80,source=preserve"
+    lab.swarmlet("service", "update", "--no-resolve-image", "--publish-add", port, "shop_app")
+    (tmp_path / ".env").write_text("V=2")
+
+    replaced, output = replaced_by("up")
+
+    assert (replaced, seen(8083)) == (["app", "cache"], {client})
+    assert "outside the files: ports[8084].x-swarmlet.source. " in output
+    assert replaced_by("restart", "app")[0] == ["app", "cache"]
+    assert replaced_by("restart", "--no-deps", "app")[0] == ["app"]
+    assert replaced_by("up")[0] == []
