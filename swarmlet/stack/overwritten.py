@@ -25,6 +25,7 @@ Setting = tuple[str, str]
 """The path of a key; and an entry, if the key has a list of texts."""
 Settings = Mapping[Setting, Any]
 
+_NAMES_MAX = 20
 _WHOLE_LISTS = ("command", "entrypoint", "test", "pre_start", "gpus", "preferences", "generic_resources")
 _ENTRY_NAMES = (("published", "protocol"), ("target",), ("source",), ("host", "path"))
 """The keys that tell an entry of a list from the others: the first of these whose first key it has."""
@@ -42,19 +43,22 @@ async def overwritten_settings(cluster: Cluster, plan: Plan, state: State) -> li
         revisions = await cluster("list_revisions", reference=change.current.id)
         known = [revisions.base] * revisions.HasField("base") + [*revisions.revisions]
         planned = pb.ServiceRevision(spec=change.requested, network_names=networks)
-        warnings += _warnings(plan.stack.name, known, planned)
+        warnings += _warnings(plan.stack.name, change.current.spec, known, planned)
     return warnings
 
 
 def _warnings(
-    stack: str, revisions: Sequence[pb.ServiceRevision], planned: pb.ServiceRevision
+    stack: str, current: pb.ServiceSpec, revisions: Sequence[pb.ServiceRevision], planned: pb.ServiceRevision
 ) -> Iterator[str]:
     name, settings_of = planned.spec.name, partial(_settings, stack, planned.spec.mode)
     present, new = settings_of(revisions[-1]), settings_of(planned)
     changed = _differing(present, new)
-    if not changed:
-        return
     deployed, edits = _since_deployment(revisions)
+    # Scaling makes no revision, so it is not known who has scaled. The plan warns of fewer replicas.
+    now, after = current.mode.replicated, planned.spec.mode.replicated.replicas
+    is_former = deployed is not None and deployed.spec.mode.replicated.replicas == after
+    if is_former and max(now.replicas, now.stopped_replicas) < after:
+        yield f"service {name} is scaled back from {now.replicas} to {after}, as in the file"
     origins = {
         setting: revision
         for before, revision in reversed(edits)
@@ -135,5 +139,6 @@ def _differing(one: Settings, other: Settings) -> set[Setting]:
 def _listed(settings: set[Setting]) -> str:
     """The paths of the settings, without those inside an entry that is named as a whole."""
     paths = {path for path, _ in settings}
-    entries = tuple(f"{path}." for path in paths if path.endswith("]"))
-    return ", ".join(sorted(path for path in paths if not path.startswith(entries)))
+    outer = sorted(path for path in paths if "]." not in path or path.partition("].")[0] + "]" not in paths)
+    more = f" and {len(outer) - _NAMES_MAX} more" if len(outer) > _NAMES_MAX else ""
+    return ", ".join(outer[:_NAMES_MAX]) + more

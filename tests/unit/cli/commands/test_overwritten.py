@@ -96,6 +96,13 @@ def test_a_rollback_brings_back_the_origin_of_a_setting(deploy, update):
     assert "this deployment" not in deploy(PORTS)
 
 
+def test_replicas_that_were_taken_away_are_named_when_they_come_back(deploy, update):
+    update("--replicas=0")
+
+    assert "shop_web is scaled back from 0 to 1" in deploy(PORTS)
+    assert "scaled" not in deploy(f"{PORTS}, scale: 2")
+
+
 def test_a_history_that_no_longer_tells_is_not_taken_for_the_files(deploy, update):
     update("--env-add=FIX=1")
     for _ in range(11):
