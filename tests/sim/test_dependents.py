@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.test_daily_work import story
 
 RESTART = {"condition": "service_started", "restart": True}
@@ -38,6 +40,7 @@ async def test_up_restarts_the_direct_dependents_of_what_it_replaces(shop):
     assert shop.started == ["app", "cache"]
 
 
+@pytest.mark.slow
 @story
 async def test_up_restarts_nothing_for_tasks_that_something_else_has_replaced(shop):
     await add_dependents(shop)
