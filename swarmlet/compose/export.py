@@ -53,7 +53,8 @@ def describe_service(stack: str, spec: pb.ServiceSpec) -> dict[str, Any]:
     Those of its own volumes are added as `volumes.NAME`.
     """
     networks = [
-        pb.Network(id=each.target, spec={"name": each.target}) for each in spec.task_template.networks
+        pb.Network(id=each.target, spec=pb.NetworkSpec(name=each.target))
+        for each in spec.task_template.networks
     ]
     found = _Description(stack, (), networks, ())
     keys = found.service(to_docker(spec))

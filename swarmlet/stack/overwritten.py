@@ -24,6 +24,8 @@ from swarmlet.store.authors import CONTROLLER
 Setting = tuple[str, str]
 """The path of a key; and an entry, if the key has a list of texts."""
 Settings = Mapping[Setting, Any]
+Edit = tuple[pb.ServiceRevision, pb.ServiceRevision]
+"""A revision that no files have made, after the one before it."""
 
 _NAMES_MAX = 20
 _WHOLE_LISTS = ("command", "entrypoint", "test", "pre_start", "gpus", "preferences", "generic_resources")
@@ -36,7 +38,7 @@ async def overwritten_settings(cluster: Cluster, plan: Plan, state: State) -> li
     if state.cluster.feature_level < DEPLOYMENT_RECORDS_LEVEL:
         return []
     networks = {network.id: name for name, network in state.networks.items()}
-    warnings = []
+    warnings: list[str] = []
     for change in plan.services:
         if change.current is None or not change.is_changed:
             continue
@@ -73,24 +75,23 @@ def _warnings(
         return
     if undone := origins.keys() & _differing(settings_of(deployed), present):
         authors = sorted({origins[each].author.name or "somebody" for each in undone})
-        number = revisions[-1].number
         yield (
             f"service {name}: this deployment undoes what {', '.join(authors)} changed outside the files: "
-            f'{_listed(undone)}. To keep it, write it into the file: "swarmlet service history --revision '
-            f'{number} {name}" shows the values'
+            f'{_listed(undone)}. To keep it, write it into the file: "swarmlet service inspect {name}" '
+            "shows the values, after the deployment as PreviousSpec"
         )
 
 
 def _since_deployment(
     revisions: Sequence[pb.ServiceRevision],
-) -> tuple[pb.ServiceRevision | None, list[tuple[pb.ServiceRevision, pb.ServiceRevision]]]:
+) -> tuple[pb.ServiceRevision | None, list[Edit]]:
     """Returns the last revision that files have made, if it is known, and the edits since.
 
-    An edit is the revision before it and its own; the newest comes first. Those that a rollback has undone
-    are left out.
+    The newest edit comes first. Those that a rollback has undone are left out.
     """
     by_number = {each.number: each for each in revisions}
-    revision, edits = revisions[-1], []
+    revision = revisions[-1]
+    edits: list[Edit] = []
     while not revision.deployment.key or revision.deployment.is_partial:
         if revision.restores in by_number:
             revision = by_number[revision.restores]

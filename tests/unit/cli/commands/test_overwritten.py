@@ -56,7 +56,7 @@ def undone(output):
 
 
 @pytest.mark.parametrize("command", ["compose", "stack"])
-def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(deploy, update):
+def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cluster, deploy, update):
     update("--publish-add=published=8081,target=80,source=preserve", "--publish-add=79:80")
     update("--env-add=PASSWORD=hush", "--update-delay=1s")
     keys = "deploy.update_config.delay, environment.PASSWORD, ports[79], ports[8081].x-swarmlet.source"
@@ -66,6 +66,9 @@ def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(de
     assert undone(preview) == undone(output) == keys
     assert output.index(UNDOES) < output.index("Updating service")
     assert "hush" not in preview + output
+    assert (
+        "PASSWORD=hush" in cluster.run("service", "inspect", "shop_web").output.partition("PreviousSpec")[2]
+    )
     assert UNDOES not in deploy("user: you")
 
 
