@@ -110,6 +110,7 @@ def test_services_move_with_all_their_volumes_in_one_stop(tell, flags):
         assert "stops services web, worker" in said
         assert shop.places() == MOVED and sorted(shop.started) == ["web", "worker"]
         assert "Volume b is on w1 already" in await shop.run("volume move b w1")
+        assert "swarmlet volume rm --node w0 a b c" in await shop.run("volume move a w0", status=1)
         await shop.run(said.partition("old copies: swarmlet ")[2].splitlines()[0])
         assert set(shop.volumes("w0")) == {"d"}
 

@@ -141,6 +141,10 @@ async def _plan(
             _check(view, each, plan.source, target)
             plan.moves[each] = await _survey(view, agents, each, plan)
         except (FailedPrecondition, NotFound) as error:
+            if each == key and isinstance(error, _Occupied):
+                # After a move away, the node has old copies of the companions too.
+                others = [k.name for k in unplanned[1:] if k.name in target.description.volumes.names]
+                raise _Occupied(_describe_copies(view, target, [key.name, *others])) from error
             if each == key or isinstance(error, TransientError):
                 raise
             # The service would wait for a claimed volume. A user may accept that only if it is easy to end.
@@ -150,6 +154,16 @@ async def _plan(
                 ) from error
             plan.staying[each] = error.message
     return plan
+
+
+def _describe_copies(view: Tables, node: pb.Node, names: Sequence[str]) -> str:
+    """Says that the node has these volumes, and how to remove them."""
+    hostname = view.hostname(node.id)
+    copies = f"a volume {names[0]}" if len(names) == 1 else f"the volumes {', '.join(names)}"
+    return (
+        f"node {hostname} has {copies} already; if that data is not needed: "
+        f'"swarmlet volume rm --node {hostname} {" ".join(names)}"'
+    )
 
 
 def _warnings(view: Tables, plan: _Plan) -> list[str]:
@@ -371,10 +385,7 @@ async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _Plan
     is_leftover = earlier.state == pb.VOLUME_MOVE_STATE_FAILED and earlier.id == new.move_id
     earlier_id = earlier.id if is_leftover else ""
     if new.exists and not earlier_id:
-        raise _Occupied(
-            f"node {hostname} has a volume {key.name} already; if its data is not needed: "
-            f'"swarmlet volume rm --node {hostname} {key.name}"'
-        )
+        raise _Occupied(_describe_copies(view, target, [key.name]))
     needed_bytes = old.size_bytes + sum(move.size_bytes for move in plan.moves.values())
     if new.free_bytes < needed_bytes + SPARE_BYTES:
         subject = "with the others it takes" if plan.moves else "it takes"

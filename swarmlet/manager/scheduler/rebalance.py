@@ -84,6 +84,8 @@ class _Pass:
         self._node_set = node_set
         self._plan = plan
         self._now = now
+        arriving = filter(is_arriving, view.tasks.find("moving", True))
+        self._arriving = [task for task in arriving if now - time_of(task.created_at) <= MOVE_TIME_MAX]
 
     def run(self, services: Sequence[pb.Service]) -> Iterator[Edit | None]:
         """Begins the next move, or ends the requests once there is none."""
@@ -92,8 +94,7 @@ class _Pass:
             self._plan.requeue_at(last_request + REQUESTS_GAP_MAX)
             return
         yield from self._node_set.refresh(self._view)
-        arriving = list(filter(is_arriving, self._view.tasks.find("moving", True)))
-        self._book(arriving)
+        self._book_arriving()
         candidates = []
         for service in services:
             replicas = Replicas(self._view, service)
@@ -103,7 +104,7 @@ class _Pass:
         balance = Balance(self._view, self._node_set.accounts, candidates, self._now)
         requested = [replicas for replicas in candidates if replicas.is_requested]
         move = yield from self._next_move(balance, candidates)
-        if move is not None and self._is_due(move.replicas) and len(arriving) < MOVES_MAX:
+        if move is not None and self._is_due(move.replicas) and len(self._arriving) < MOVES_MAX:
             yield _move(move.task, move.target.id, self._now)
         if move is not None or any(replicas.is_moving for replicas in requested):
             self._plan.requeue_at(self._now + BUSY_POLL_INTERVAL)
@@ -112,9 +113,9 @@ class _Pass:
         for replicas in requested:
             yield _end(replicas.service, pb.RebalanceResult(reason=balance.why_stay(replicas)))
 
-    def _book(self, arriving: Iterable[pb.Task]) -> None:
+    def _book_arriving(self) -> None:
         """Counts the successors that the scheduler has not placed yet on the nodes that they are to get."""
-        for task in arriving:
+        for task in filter(None, (self._view.tasks.get(each.id) for each in self._arriving)):
             if not task.node_id and (account := self._node_set.accounts.get(task.moves_to)):
                 self._node_set.booked.append(account.reserve(task))
 
@@ -175,7 +176,9 @@ class _Pass:
         are_up = all(is_running(task) or is_arriving(task) for task in replicas.tasks)
         if not are_up or len(replicas.tasks) != replicas.service.spec.mode.replicated.replicas:
             return " until all its replicas run"
-        return until(each for each in self._beyond_budget(replicas.service) if each.is_stalled)
+        # A replica that runs will count soon, and one that is missing during a move may be the moved one.
+        missing = self._beyond_budget(replicas.service)
+        return until(each for each in missing if each.is_stalled or not (each.is_running or self._arriving))
 
     def _beyond_budget(self, service: pb.Service) -> list[Missing]:
         """Returns the missing replicas if the orchestrator would keep the old task of a move for them."""
