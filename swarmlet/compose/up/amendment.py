@@ -36,13 +36,9 @@ def amended(data: bytes, lists: Lists) -> bytes | None:
         before, after = (parse(decode(each, ""), "").content for each in (data, result))
     except (ComposeError, ValueError, yaml.YAMLError):
         return None
-    return result if after == {**before, EXTENSION: extended(before, lists)} else None
-
-
-def extended(content: Mapping[str, Any], lists: Lists) -> dict[str, list[str]]:
-    """The top-level lists of a file's content, with these entries."""
-    present = content.get(EXTENSION) or {}
-    return {key: [*(present.get(key) or ()), *lists.get(key, ())] for key in {**present, **lists}}
+    section = before.get(EXTENSION) or {}
+    expected = {key: [*(section.get(key) or ()), *entries] for key, entries in lists.items()}
+    return result if after == {**before, EXTENSION: {**section, **expected}} else None
 
 
 def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:

@@ -13,7 +13,7 @@ from swarmlet.cli import attention
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.compose.project import Source
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up.amendment import amended, extended
+from swarmlet.compose.up.amendment import amended
 from swarmlet.compose.up.changes import listed
 from swarmlet.compose.up.owners import Owner
 from swarmlet.compose.up.proposal import Entry, as_lists, as_yaml
@@ -34,12 +34,15 @@ def warn_of_unowned(application: Application, entries: Sequence[Entry]) -> None:
         return
     source = _file_for(application, entries)
     content = parse(source.text, source.name).content
+    present, added = content.get(EXTENSION) or {}, as_lists(entries)
+    keys = (owner.value for owner in Owner)
+    lists = {key: [*map(str, present.get(key) or ()), *added.get(key, ())] for key in keys}
     place = f"in place of the top-level {EXTENSION} of" if EXTENSION in content else "at the end of"
     paths = listed([entry.path for entry in entries[:_NAMES_MAX]], len(entries))
     notice = Notice(
         f"The Compose file does not say who owns {paths}",
         f"{_MEANING}\nCheck these lines, and put them {place} {source.name}:",
-        snippet=as_yaml(extended(content, as_lists(entries))),
+        snippet=as_yaml({key: texts for key, texts in lists.items() if texts}),
     )
     attention.add([notice])
 

@@ -71,7 +71,7 @@ def test_a_new_project_answers_once_at_a_terminal(cluster, is_added):
     assert cluster.versions() == versions
 
 
-@pytest.mark.parametrize("present", ["", "x-swarmlet:\n  data: [./dist]\n"])
+@pytest.mark.parametrize("present", ["", "x-swarmlet:\n  data: [./dist]\n  x-since: 2024\n"])
 def test_a_script_is_warned_until_the_printed_lines_are_pasted(cluster, present):
     write(Path(), {"compose.yaml": SHOP + present, "site/index": ""})
     results = [cluster.run("compose", "up") for _ in range(2)]
