@@ -26,11 +26,15 @@ def block() -> Iterator[None]:
         return
     meta = click.get_current_context().meta
     notices = meta[__name__] = dict[Notice, bool]()
+    is_error_next = True
     try:
         yield
+        is_error_next = False
     finally:
         del meta[__name__]
         requests.warn(_lines(notices))
+        if notices and is_error_next:
+            click.echo(err=True)
 
 
 def add(notices: Iterable[Notice]) -> None:

@@ -42,7 +42,7 @@ def test_block_is_shown_when_the_command_fails():
         attention.add([KEPT, REMOVED])
         raise click.ClickException("failed")
 
-    assert output_of(act) == f"{BLOCK}Error: failed\n"
+    assert output_of(act) == f"{BLOCK}\nError: failed\n"
 
 
 def test_without_notices_there_is_no_block_and_without_a_block_they_are_shown_at_once():
