@@ -313,6 +313,22 @@ async def test_values_that_an_earlier_release_has_deployed_are_not_emptied(shop)
 
 
 @story
+async def test_a_config_that_an_earlier_release_has_deployed_is_not_emptied(shop):
+    content = {
+        "services": {"web": {"image": "ok:1", "configs": ["settings"]}},
+        "configs": {"settings": {"content": "password=${PASS}"}},
+    }
+    shop.write(**{"compose.yaml": yaml.safe_dump(content), ".env": "PASS=hush"})
+    up = ("up", "--pull=never", "--remove-orphans", "--allow-data-loss")
+    await shop.compose("down")
+    with mock.patch("swarmlet.cli.commands.compose.up.set_variables", lambda _: None):
+        await shop.compose(*up)
+    shop.write(**{".env": ""})
+
+    assert "have values for PASS, which" in await shop.compose(*up, status=1)
+
+
+@story
 async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(shop):
     checkout = shop._directory / "shop-main"
     shutil.copytree(shop._directory, checkout, ignore=lambda *_: ["shop-main"])

@@ -55,7 +55,7 @@ def lost_variables(
     records = _records(client, stack)
     recorded = {key: records[spec.name] for key, spec in deployed.items() if spec.name in records}
     unrecorded = {key: spec for key, spec in deployed.items() if key not in recorded}
-    emptied = _seen_in_specs(unrecorded, sorted(lookups.without_default))
+    emptied = _seen_in_specs(client, unrecorded, sorted(lookups.without_default))
     defaulted: dict[str, set[str]] = {}
     suspects = lookups.unset.intersection(name for names in recorded.values() for name in names)
     present = _definitions(recorded, {}) if suspects else {}
@@ -107,16 +107,31 @@ def _words(value: object) -> Iterator[str]:
 # ---- services without a record, which release 0.5 or an earlier one has deployed
 
 
-def _seen_in_specs(specs: Mapping[str, pb.ServiceSpec], unset: Sequence[str]) -> set[str]:
-    """Returns the variables in whose places the deployed variables, mounts and commands have a text."""
+def _seen_in_specs(client: Client, specs: Mapping[str, pb.ServiceSpec], unset: Sequence[str]) -> set[str]:
+    """Returns the variables in whose places the deployed services and their configs have a text."""
     if not specs or not unset:
         return set()
     marks = {name: _MARK.format(number) for number, name in enumerate(unset)}
-    marked = project.read([*specs], marks).project.section("services")
-    pairs = (
-        pair for key, spec in specs.items() for pair in _texts(marked[key], spec.task_template.container_spec)
-    )
+    marked = project.read([*specs], marks).project
+    pairs: list[tuple[str, str]] = []
+    for key, spec in specs.items():
+        service = marked.section("services")[key]
+        container = spec.task_template.container_spec
+        pairs += _texts(service, container)
+        pairs += _config_texts(client, service, marked.section("configs"), container)
     return {unset[number] for pair in pairs for number in _filled_marks(*pair)}
+
+
+def _config_texts(
+    client: Client, service: Mapping[str, Any], configs: Mapping[str, Any], container: pb.ContainerSpec
+) -> Iterator[tuple[str, str]]:
+    """Yields the contents of the service's configs that have a mark, each with the deployed content."""
+    ids = {each.file.name.lstrip("/"): each.config_id for each in container.configs}
+    for reference in service.get("configs", ()):
+        content = configs.get(reference["source"], {}).get("content", "")
+        config_id = ids.get((reference.get("target") or reference["source"]).lstrip("/"))
+        if config_id and _MARKS.search(content):
+            yield content, client.get(pb.Config, config_id).spec.data.decode(errors="replace")
 
 
 def _texts(service: Mapping[str, Any], container: pb.ContainerSpec) -> Iterator[tuple[str, str]]:
