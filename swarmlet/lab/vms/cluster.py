@@ -100,10 +100,13 @@ class VmLab(ClusterView):
 
     async def pause(self, name: str) -> None:
         """Freezes the whole machine. Its clock goes on."""
-        await asyncio.to_thread(lambda: processes.stop_all(self._powered(name).pids))
+        machine = await asyncio.to_thread(self._powered, name)
+        await asyncio.to_thread(Switch(self.layout).disconnect, machine.node)
+        await asyncio.to_thread(processes.stop_all, machine.pids)
 
     async def resume(self, name: str) -> None:
         await asyncio.to_thread(lambda: processes.send(self._powered(name).pids(), signal.SIGCONT))
+        await asyncio.to_thread(Switch(self.layout).update_link, self.layout.node(name))
         await asyncio.to_thread(self._load_images, [name])
 
     async def cut(self, name: str) -> None:

@@ -62,27 +62,38 @@ class Switch:
             {"type": "hubport", "id": node.name, "hubid": 0, "netdev": link},
         ):
             monitor.execute(self._monitor, "netdev_add", backend)
-        self._apply_cut(node)
+        self.update_link(node)
         return path
 
     def cut(self, node: NodeLayout) -> None:
         """Drops every frame from and to the machine, which does not notice."""
         (node.directory / _CUT_FILE).touch()
-        self._apply_cut(node)
+        self.update_link(node)
 
     def heal(self, node: NodeLayout) -> None:
         (node.directory / _CUT_FILE).unlink(missing_ok=True)
-        self._apply_cut(node)
+        self.update_link(node)
 
     def cut_nodes(self) -> frozenset[str]:
         return frozenset(node.name for node in self._layout.nodes if (node.directory / _CUT_FILE).exists())
 
-    def _apply_cut(self, node: NodeLayout) -> None:
+    def disconnect(self, node: NodeLayout) -> None:
+        """Drops the frames of a machine that is about to be frozen, until `update_link`.
+
+        QEMU 7.2 blocks when it writes to a machine that does not read, and then serves no other one.
+        """
+        self._set_link(node, is_up=False)
+
+    def update_link(self, node: NodeLayout) -> None:
+        """Connects the machine, unless it is cut or frozen."""
+        is_frozen = any(map(processes.is_stopped, processes.marked(node.marker)))
+        self._set_link(node, is_up=not is_frozen and node.name not in self.cut_nodes())
+
+    def _set_link(self, node: NodeLayout, *, is_up: bool) -> None:
         if self._is_running():
             # After a restart of the switch, a machine has no port until it boots.
             ports = monitor.execute(self._monitor, "human-monitor-command", {"command-line": "info network"})
             if f"{node.name}-link" in ports:
-                is_up = node.name not in self.cut_nodes()
                 monitor.execute(self._monitor, "set_link", {"name": node.name, "up": is_up})
 
     def _is_running(self) -> bool:

@@ -9,8 +9,9 @@ import socket
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.lab import layout
+from swarmlet.lab import layout, processes
 from swarmlet.lab.vms import ports, switch
+from swarmlet.lab.vms.cluster import VmLab
 from swarmlet.lab.vms.forwarder import Balancer
 from tests.freeport import free_port
 
@@ -42,12 +43,18 @@ class Wire:
 MARKS = itertools.count()
 
 
-def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(real_qemu, place):
-    plan = layout.plan(place, managers=3, workers=0, runtime="docker", network=switch.NETWORK)
-    for directory in (place / layout.VMS, *(node.directory for node in plan.nodes)):
+@pytest.fixture
+def plan(real_qemu, place):
+    """Of a lab whose switch runs."""
+    made = layout.plan(place, managers=3, workers=0, runtime="docker", network=switch.NETWORK)
+    for directory in (place / layout.VMS, *(node.directory for node in made.nodes)):
         directory.mkdir(parents=True)
+    switch.Switch(made).start(real_qemu)
+    return made
+
+
+def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(plan):
     hub = switch.Switch(plan)
-    hub.start(real_qemu)
     one, two, three = (Wire(hub.plug(node)) for node in plan.nodes)
     two.hears_from(one), three.hears_from(one)
 
@@ -62,6 +69,24 @@ def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(real_qemu, p
     hub.heal(plan.nodes[2])
     assert three.hears_from(one) == []
     assert two.hears_from(three) == []
+
+
+async def test_a_paused_machine_does_not_hold_up_the_frames_of_the_others(plan):
+    hub, lab, node = switch.Switch(plan), VmLab(plan), plan.nodes[2]
+    one, two, three = (Wire(hub.plug(each)) for each in plan.nodes)
+    two.hears_from(one), three.hears_from(one)
+    environment = layout.marked_environment(plan.directory, node.directory)
+    processes.spawn(["sleep", "600"], log=node.directory / "log", environment=environment, group=None)
+
+    await lab.pause(node.name)
+    await lab.heal(node.name)
+
+    # More than the socket of the paused one holds.
+    for _ in range(2000):
+        one.send("frame")
+        assert two.receive().startswith(("frame", "mark"))
+    await lab.resume(node.name)
+    assert three.hears_from(two) == []
 
 
 @pytest.fixture
