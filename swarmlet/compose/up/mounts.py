@@ -236,7 +236,8 @@ class Mounts:
         path = Path(mount["source"])
         name = self._sources.volume_name(path)
         state = "as it is" if name in self._deployed.volumes else "new and empty"
-        kinds = (Kind.FOLDER, Kind.DATA) if mount.get(INNER) else (Kind.FOLDER,)
+        is_inner = any(use.get(INNER) for _, use in self._sources.uses(path))
+        kinds = (Kind.FOLDER, Kind.DATA) if is_inner else (Kind.FOLDER,)
         around = (each for each in path.parents if self._sources.kinds.get(each) in kinds)
         former = next(map(self._sources.volume_name, around), None)
         if former in self._deployed.volumes and name not in self._deployed.volumes:

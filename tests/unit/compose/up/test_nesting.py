@@ -121,6 +121,7 @@ def test_files_move_into_the_subfolder_s_volume_only_once_their_writer_is_stoppe
     assert bool(volumes_of(waiting, "reader")) == (not mode)
     assert INNER_LABEL in mount_at(joined, "app", "/data/exports").volume_options.labels
     assert volumes_of(joined, "reader") == {"/in": EXPORTS} and not unshared(joined)
+    assert "new and empty" not in str(joined.mounts)
 
 
 def test_a_mount_that_would_hide_files_in_use_waits_too(tmp_path):
