@@ -59,6 +59,13 @@ class Database:
 
         self.site.lab.until(answers, "the database answers", timeout=400)
 
+    def wait_for_rehearsal(self):
+        def has_ended():
+            job = self.site.job("db")
+            return job["LastRestored"] != "never" or job["Error"]
+
+        self.site.lab.until(has_ended, "a rehearsal", timeout=600)
+
     def fill(self):
         binary = f"'\\x{EVERY_BYTE}'" if self.kind == "postgres" else f"0x{EVERY_BYTE}"
         users = ", ".join(f"({n}, '{TEXT}', {binary})" for n in range(1, 101))
@@ -200,11 +207,7 @@ def test_every_row_comes_back_and_the_present_password_works(site, name):
         with writing(db) as numbers:
             written_before = len(numbers)
             db.run("backup", "now", "db")
-        site.lab.until(
-            lambda: site.job("db")["LastRestored"] != "never" or site.job("db")["Error"],
-            "a rehearsal",
-            timeout=600,
-        )
+        db.wait_for_rehearsal()
         assert (site.job("db")["Error"], db.volumes()) == ("", ["data"])
         db.sql("DELETE FROM orders; DROP VIEW buyers;")
         if is_postgres:
@@ -290,7 +293,7 @@ def test_a_file_is_loaded_whole_or_refused_with_its_cause(site, tmp_path, name, 
         plain = db.run("service", "exec", "db", *dump_command.split()).encode()
         db.run("backup", "now", "db")
         db.run("backup", "export", "--output", str(file), "db")
-        site.wait_until_idle()
+        db.wait_for_rehearsal()
         exported = file.read_bytes()
         cut = plain[: plain.rindex(b"\n", 0, len(plain) // 2) + 1].decode()
 

@@ -18,7 +18,7 @@ HEAD_BYTES = 256 << 10
 _BINARY_TEST_BYTES = 512
 _OVERLAP_BYTES = 100
 """More than any line that is looked for, which may lie in two chunks."""
-_NO_STATEMENT = re.compile(rb"(?:[\s\0]++|--[^\r\n]*+|/\*M!999999[^\r\n]*+)*+")
+_NO_STATEMENT = re.compile(rb"(?:[\s\0]++|--[^\r\n]*+|/\*M!999999[^\r\n]*+|USE mysql;)*+")
 _TABLE = re.compile(rb"\n(?:CREATE (?:[A-Z]+ ){0,3}TABLE|COPY|INSERT INTO|REPLACE INTO|LOCK TABLES) ")
 _OF_MARIADB = re.compile(rb"^-- (MariaDB dump |Server version\t.*MariaDB)", re.MULTILINE)
 _OF_MYSQL = re.compile(rb"^-- MySQL dump ", re.MULTILINE)

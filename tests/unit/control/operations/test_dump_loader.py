@@ -126,7 +126,15 @@ async def test_any_other_dump_is_passed_on_unchanged(dump):
 @pytest.mark.parametrize("by_command", [True, False])
 @pytest.mark.parametrize(
     "dump",
-    [b"", b"\r\n", codecs.BOM_UTF8, "\r\n".encode("utf-16"), bytes(4096), b"-- WARNING: this is\n--\n"],
+    [
+        b"",
+        b"\r\n",
+        codecs.BOM_UTF8,
+        "\r\n".encode("utf-16"),
+        bytes(4096),
+        b"USE mysql;\n",
+        b"-- WARNING: this is\n--\n",
+    ],
 )
 async def test_an_empty_dump_is_refused(dump, by_command):
     with pytest.raises(FailedPrecondition, match="the dump is empty"):
