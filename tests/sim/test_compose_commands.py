@@ -393,6 +393,7 @@ async def test_a_rollback_names_the_files_that_it_brings_back_where_tasks_write(
 
 @story
 async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
+    shop.write(**{"web.conf": "tracked"})
     commit(shop._directory, {".gitignore": "*.key\n", "conf/site": "", "conf/big.key": os.urandom(1_100_000)})
     shop.services["web"]["volumes"].append("./conf:/conf:ro")
     await shop.up()
@@ -408,6 +409,23 @@ async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
     await shop.up("--remove-untracked")
     await shop.compose("down")
     assert not shop._view.configs
+
+
+@story
+async def test_down_does_not_let_older_files_replace_newer_ones_without_git(shop):
+    shop.services["web"]["volumes"] += ["./conf:/conf:ro", "./htpasswd:/htpasswd:ro"]
+    (shop._directory / "conf").mkdir()
+    shop.write(**{"conf/users": "newer", "htpasswd": "newer"})
+    await shop.up()
+    await shop.compose("down")
+    shop.write(**{"conf/users": "older", "htpasswd": "older"})
+    for name in ("conf/users", "htpasswd"):
+        os.utime(shop._directory / name, (1, 1))
+
+    output = await shop.up()
+
+    assert "./conf: NOT sent, since the deployed files are newer: users" in output
+    assert "./htpasswd: NOT sent, since the deployed files are newer: htpasswd" in output
 
 
 @story

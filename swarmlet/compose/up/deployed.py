@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
 from swarmlet.compose.up.archive import merged, read_archive
 from swarmlet.compose.up.layout import Layout
-from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names, is_folder
+from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""
@@ -110,17 +110,12 @@ def untracked_sources(
 ) -> dict[str, list[pb.Config]]:
     """Returns the configs of each mount that `down` keeps, since it has files that git does not track.
 
-    The swarm may have the only copy of those in a folder, as the server has under Docker Compose. For a
-    volume, the configs tell the next `up` how old its files are.
+    The swarm may have the only copy of those, as the server has under Docker Compose. And the configs tell
+    the next `up` how old the files are, which may come from a checkout with older ones.
     """
     archives = find_deployed(services, configs, (), (), 0, read_config).archives
-    used: set[str] = set()
-    in_volumes: set[str] = set()
-    for service in services:
-        container = service.spec.task_template.container_spec
-        targets = {mount.target for mount in container.mounts if is_folder(mount)}
-        used.update(each.config_name for each in container.configs)
-        in_volumes.update(each.config_name for each in container.configs if each.file.name in targets)
+    containers = (service.spec.task_template.container_spec for service in services)
+    used = {each.config_name for container in containers for each in container.configs}
     found = {}
     for source, stored in _by_source(configs).items():
         # An earlier archive of another size has other names, and would bring back what was removed since.
@@ -128,8 +123,7 @@ def untracked_sources(
         packed = archives[source]() if source in archives else [b"".join(read_config(p.id) for p in parts)]
         members = merged(filter(None, (read_archive(data, Path()) for data in packed))).values()
         is_dated = any(map(_modified_ns, parts)) or any(member.modified_ns for member in members)
-        is_volume = any(part.spec.name in in_volumes for part in parts)
-        if (is_volume and is_dated) or any(member.git == UNTRACKED for member in members):
+        if is_dated or any(member.git == UNTRACKED for member in members):
             found[source] = parts
     return found
 

@@ -109,6 +109,9 @@ def test_ps_and_down_need_no_file_with_a_name(shop):
     assert shop.run("compose", "-p", "shop", "ps", "--format", "{{.Name}}", "db").stdout == "shop_db.1\n"
     assert "no such service in project shop: wbe" in shop.run("compose", "-p", "shop", "logs", "wbe").stderr
     assert "Keeping volume shop_dir-state" in shop.run("compose", "-p", "shop", "down").stdout
+    # Without git, the swarm may have the newest version of a mounted file.
+    assert shop.versions().keys() == {config.id for config in shop.view.configs}
+    shop.run("stack", "rm", "shop")
     assert not shop.versions()
 
 
