@@ -9,27 +9,27 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.rules.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL
 from tests.engine.daemons import client, daemon, make_task, started
-from tests.engine.engine import root_file_system
+from tests.engine.engine import REGISTRY, root_file_system
 from tests.engine.test_docker_runtime import output_of
 
 __all__ = ["client", "daemon"]
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
-IMAGE = "swarmlet-test-logs:1"
+IMAGE = f"{REGISTRY}/swarmlet-logs:1"
 
 
 @pytest.fixture
-def run(daemon, client):
+async def run(daemon, client):
     """Runs a script with data folders, each a name, a target and settings of the mount."""
     data = io.BytesIO(root_file_system())
     with tarfile.open(fileobj=data, mode="a") as tar:
         folder, link = tarfile.TarInfo("logs"), tarfile.TarInfo("logs/access.log")
-        folder.type, folder.mode, folder.uid, folder.gid = tarfile.DIRTYPE, 0o750, 33, 34
+        folder.type, folder.mode, folder.uid, folder.gid = tarfile.DIRTYPE, 0o775, 33, 34
         link.type, link.linkname = tarfile.SYMTYPE, "/dev/stdout"
         tar.addfile(folder)
         tar.addfile(link)
-    client.import_image_from_data(data.getvalue(), *IMAGE.split(":"))
+    client.import_image_from_data(data.getvalue(), *IMAGE.rsplit(":", 1))
     runtime, prefix = daemon(), uuid.uuid4().hex[:8]
 
     async def run(script, *folders, user=""):
@@ -57,10 +57,11 @@ async def test_new_data_folders_are_empty_and_belong_to_the_program(run):
     of_image = await run(script, ("a", "/logs", {}), ("b", "/other", {}), user="web")
     of_service = await run(script, ("a", "/logs", chosen), ("c", "/other", chosen), user="7:8")
 
-    assert of_image == ["/logs:", "/other:", "33:34:750", "100:101:755"]
-    assert of_service == ["/logs:", "/other:", "7:8:750", "7:8:755"]
+    assert of_image == ["/logs:", "/other:", "33:34:775", "100:101:755"]
+    assert of_service == ["/logs:", "/other:", "7:8:775", "7:8:755"]
 
 
+@pytest.mark.slow
 async def test_a_subfolder_s_volume_gets_its_files_and_its_place_in_a_read_only_folder(run):
     await run("busybox mkdir /data/old; echo report >/data/old/file", ("data", "/data", {}))
     inner = {"read_only": True, "volume_options": {"labels": {INNER_LABEL: ""}}}
