@@ -25,7 +25,7 @@ from swarmlet.network.path_probes import PathProbes, Source
 from swarmlet.network.reachability import NodePath, Reachability
 from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import cancel
-from tests.network.hosts import delete_namespaces, ip_batch
+from tests.network.namespace_hosts import delete_namespaces, ip_batch
 
 OWN = IPv4Address("10.1.0.1")
 ANSWERING, SILENT = IPv4Address("10.1.0.2"), IPv4Address("10.2.0.2")

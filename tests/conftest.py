@@ -31,7 +31,7 @@ COVERING = (
     "raft",
     "runtime",
     "stack",
-    "../sim/test_rollout_scenarios.py",
+    "../sim/stories/services/test_rollout_scenarios.py",
     "store",
 )
 """Tests, from tests/unit, that run most of the packages whose coverage is checked."""

@@ -98,7 +98,7 @@ first() {
 
   local covered=()
   [ -z "${CHECK_COVERAGE:-}" ] ||
-    covered=(tests/sim/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,util,store,manager,raft,ca,agent,network})
+    covered=(tests/sim/stories/services/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,util,store,manager,raft,ca,agent,network})
   beside mypy "$bin/mypy"
   beside layers "$bin/lint-imports" "${lint_imports[@]}"
   beside tests "${pytest[@]}" -q -n "$((jobs > 3 ? jobs - 1 : jobs))" "${by_file[@]}" "$story" tests/unit "${covered[@]}"

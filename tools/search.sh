@@ -20,7 +20,7 @@ search() {
 
 # Half of the time for the simulation, which finds most; a quarter each for real daemons and hostile input.
 share() { awk "BEGIN { print $minutes * $1 }"; }
-SWARMLET_SIM_NODES=300 search pytest -q tests/sim/test_many_nodes.py
+SWARMLET_SIM_NODES=300 search pytest -q tests/sim/stories/cluster/test_many_nodes.py
 search tests.sim --kind all --minutes "$(share 0.5)" --jobs "$(nproc)"
 search tests.torture --minutes "$(share 0.2)" --calm-seconds 60
 [ "$(id -u)" != 0 ] || search tests.torture --power-cuts "$((minutes / 4 + 1))" --calm-seconds 60
@@ -29,5 +29,5 @@ each=$(share "0.25 / (${#targets[@]} + 1)")
 for target in "${targets[@]}"; do
   search tests.fuzz "$target" --minutes "$each"
 done
-search tests.fuzz.dockerclients --minutes "$each"
+search tests.fuzz.docker_requests --minutes "$each"
 exit "$found"

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from tests.deploy.site import ANSIBLE, why_not
-from tests.network.hosts import Client, Host, segment
+from tests.network.namespace_hosts import Client, Host, segment
 
 ROLE = ANSIBLE / "roles" / "swarmlet"
 CONFIGURATION = "/etc/firewalld"

@@ -11,8 +11,8 @@ from tests.deploy.machines import machines_in_memory
 from tests.deploy.site import until, why_not
 from tests.engine.engine import EngineMissing
 from tests.network import databases
-from tests.network.projects import Uploader
-from tests.unit.compose.up.projects import write
+from tests.network.lab_projects import Uploader
+from tests.unit.compose.up.temporary_projects import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(2400)]
 

@@ -20,7 +20,7 @@ from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import restic
 from tests.pebble import machine_address
 from tests.released import sources
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 

@@ -17,7 +17,7 @@ import pytest
 
 from swarmlet.lab import layout
 from swarmlet.lab.cluster import Lab
-from tests.dockerclient import DOCKER
+from tests.docker_recorder import DOCKER
 from tests.e2e.conftest import SLEEPER, Commands, running_lab
 
 COMMAND_TIMEOUT_SECONDS = 90

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from swarmlet.lab import cluster
-from tests.dockerclient import DOCKER
+from tests.docker_recorder import DOCKER
 from tests.e2e.conftest import SLEEPER, Commands
 from tests.e2e.test_docker_client import Docker
 

@@ -16,7 +16,7 @@ import pytest
 from swarmlet.engineapi.server import EngineAPI
 from swarmlet.node.sockets.local import open_socket
 from tests.builders import a_cluster, a_node
-from tests.dockerclient import DOCKER
+from tests.docker_recorder import DOCKER
 from tests.engine.engine import IMAGE, PrivateEngine
 from tests.sidebyside.compare import Node, Swarm, differences, lines_of
 from tests.sidebyside.reasons import explained

@@ -64,7 +64,7 @@ def _options() -> argparse.Namespace:
 
 def _targets() -> dict[str, type[Target]]:
     # Not at the top: in a child they are imported under atheris' eyes.
-    from tests.fuzz.targets import TARGETS
+    from tests.fuzz.catalog import TARGETS
 
     return TARGETS
 

@@ -28,7 +28,7 @@ from tests.builders import NOW, a_cluster, a_node, a_service, a_task, make_store
 from tests.fuzz.control_requests import plan_all
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import Defect, require
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
 
 HOSTILE, HONEST = "two", "one"

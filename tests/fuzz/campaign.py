@@ -126,7 +126,7 @@ class _Followed:
     """A session whose parent can see how far it is, and what it was at when it died."""
 
     def __init__(self, name: str, keep: Path, scratch: Path) -> None:
-        targets = importlib.import_module("tests.fuzz.targets")
+        targets = importlib.import_module("tests.fuzz.catalog")
         self.session = Session(targets.TARGETS[name](), keep)
         self._scratch = scratch
         self._told = 0.0
@@ -152,7 +152,7 @@ def _run_guided(name: str, minutes: float, seed: int, keep: Path, scratch: Path)
     atheris = importlib.import_module("atheris")
     # Instrumented while they are imported, so nothing may have imported them before.
     with atheris.instrument_imports(include=["swarmlet"], exclude=["swarmlet.api.v1"]):
-        importlib.import_module("tests.fuzz.targets")
+        importlib.import_module("tests.fuzz.catalog")
     followed = _Followed(name, keep, scratch)
     target = followed.session.target
     corpus = scratch / "corpus"

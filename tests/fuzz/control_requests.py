@@ -31,7 +31,7 @@ from swarmlet.store.verify import violations
 from tests.builders import NOW, a_config, a_global_service, a_network, a_node, a_secret, a_service, a_task
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import require
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.control.fakes import Desk, make_desk
 from tests.unit.control.fixtures import an_office
 

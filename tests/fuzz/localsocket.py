@@ -22,7 +22,7 @@ from swarmlet.transport.ttrpc.frames import Splitter
 from swarmlet.transport.ttrpc.server import UPLOAD_BYTES_MAX, Server
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import require
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 
 HEADER_BYTES = 10
 ENDLESS = 50

@@ -25,10 +25,10 @@ from swarmlet.raft.snapshot import Snapshot, encoded
 from swarmlet.raft.state import DATA, LEADER, RaftSettings
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import Defect, require
-from tests.sim.clock import run_virtually
-from tests.sim.disks import Disk, DiskFiles
-from tests.sim.scripted import Group, ListMachine, scripted
-from tests.sim.threads import SimulatedThread
+from tests.sim.harness.raft.scripted import Group, ListMachine, scripted
+from tests.sim.harness.world.clock import run_virtually
+from tests.sim.harness.world.disks import Disk, DiskFiles
+from tests.sim.harness.world.threads import SimulatedThread
 
 OWN, PEER, OTHER = "a", "b", "c"
 MEMBERS = [OWN, PEER, OTHER]

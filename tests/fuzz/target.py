@@ -1,4 +1,4 @@
-"""What can be fuzzed looks like this; `targets.TARGETS` has them all.
+"""What can be fuzzed looks like this; `catalog.TARGETS` has them all.
 
 A target is made once per process and judges one input after another. What it keeps
 between inputs must not grow, and must not let one input change how the next is judged.

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.fuzz import dockerclients
+from tests.fuzz import docker_requests
+from tests.fuzz.catalog import TARGETS
 from tests.fuzz.session import Session, run_inputs
 from tests.fuzz.target import Target
-from tests.fuzz.targets import TARGETS
 
 INPUTS = {"agent-messages": 100, "control-requests": 120, "join-requests": 150, "raft-stream": 120}
 INPUTS_OF_OTHERS = 300
@@ -49,4 +49,4 @@ def test_target_accepts_its_own_seeds(name: str) -> None:
 
 
 def test_requests_of_docker_clients_do_no_harm() -> None:
-    dockerclients.search(dockerclients.own_description(), examples=8, chosen_seed=1)
+    docker_requests.search(docker_requests.own_description(), examples=8, chosen_seed=1)

@@ -23,7 +23,7 @@ from swarmlet.network.netlink import xfrm
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay.encryption import can_encrypt, spi_of
 from swarmlet.network.overlay_spec import EncryptionKeys, KeyUse, Repairs
-from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, UDP, Client, Host, echo_request
+from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, UDP, Client, Host, echo_request
 from tests.network.overlaying import VNI, Cluster, Container, Node, cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]

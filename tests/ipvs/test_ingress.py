@@ -19,8 +19,8 @@ from swarmlet.network.ingress.routing_mesh import Ingress
 from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipvs import IpvsSocket, PortService, idle_tcp_seconds
 from swarmlet.network.netlink.namespaces import Namespace
-from tests.network.hosts import TCP, Client, again, segment
 from tests.network.mesh import Mesh
+from tests.network.namespace_hosts import TCP, Client, again, segment
 from tests.network.test_ingress import (
     PORT,
     built,

@@ -24,7 +24,7 @@ from swarmlet.network.netlink.ipvs import (
 )
 from swarmlet.network.virtual_services import Balancer, BalancerFailed
 from tests.network.balancing import OTHER_VIP, VIP, BalancerConformance, Bench
-from tests.network.hosts import ip, segment
+from tests.network.namespace_hosts import ip, segment
 
 pytestmark = pytest.mark.root
 

@@ -25,7 +25,7 @@ from swarmlet.network.ingress.policy_routing import ReturnPaths
 from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import VirtualService
-from tests.network.hosts import TCP, UDP, Client, Host, again, ip_batch
+from tests.network.namespace_hosts import TCP, UDP, Client, Host, again, ip_batch
 from tests.network.overlaying import NETWORK, Cluster, Container, Node, cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]

@@ -15,7 +15,7 @@ from swarmlet.network.dns.upstream import Upstream
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.sandboxes import VipTraffic
 from swarmlet.network.traffic import AtAddress, Traffic
-from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, Client, Host, segment
+from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, Client, Host, segment
 from tests.unit.network.endpoints import make_endpoint, make_service, make_table, read
 
 pytestmark = pytest.mark.root

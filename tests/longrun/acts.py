@@ -21,7 +21,7 @@ from swarmlet.store.store import OPERATIONS_REMEMBERED
 from tests.engine.engine import root_file_system
 from tests.network import traefik
 from tests.network.backup_lab import BackupLab
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 MANAGER, WORKER = AGEING = ("manager1", "worker1")
 """Their daemons run from the first act to the last."""

@@ -12,7 +12,17 @@ import pytest
 
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.virtual_services import Address, Balancer, VirtualService
-from tests.network.hosts import SCTP, TCP, UDP, Client, Segment, again, give_up_soon, ip_batch, segment
+from tests.network.namespace_hosts import (
+    SCTP,
+    TCP,
+    UDP,
+    Client,
+    Segment,
+    again,
+    give_up_soon,
+    ip_batch,
+    segment,
+)
 
 VIP = "10.99.0.100"
 OTHER_VIP = "10.99.0.101"

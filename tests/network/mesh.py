@@ -28,7 +28,16 @@ from swarmlet.network.ingress.policy_routing import ReturnPaths
 from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import BalancerFailed
-from tests.network.hosts import TCP, UDP, Client, Host, Segment, delete_namespaces, ip_batch, segment
+from tests.network.namespace_hosts import (
+    TCP,
+    UDP,
+    Client,
+    Host,
+    Segment,
+    delete_namespaces,
+    ip_batch,
+    segment,
+)
 
 NODES = ("one", "two")
 NETWORK_ID = "ingressnetwork"

@@ -17,7 +17,7 @@ from typing import Any
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.overlay_spec import OverlayPeer, OverlaySpec, Repairs
-from tests.network.hosts import Client, Host, Segment, ip, segment
+from tests.network.namespace_hosts import Client, Host, Segment, ip, segment
 
 NETWORK = "net1"
 VNI = 4100

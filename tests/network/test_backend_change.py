@@ -11,8 +11,8 @@ import pytest
 
 from swarmlet.network.ingress.namespace import INNER_END
 from swarmlet.network.ingress.nftables import NFTABLES
-from tests.network.hosts import can_make_namespaces
 from tests.network.mesh import serving_mesh
+from tests.network.namespace_hosts import can_make_namespaces
 
 pytestmark = [
     pytest.mark.root,

@@ -10,8 +10,8 @@ from swarmlet.cli.images import build
 from swarmlet.compose.convert import Stack
 from tests import docker_client
 from tests.e2e.conftest import running_hosts
-from tests.network.projects import Uploader
-from tests.unit.compose.up.projects import write
+from tests.network.lab_projects import Uploader
+from tests.unit.compose.up.temporary_projects import write
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 

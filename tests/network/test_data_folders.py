@@ -11,9 +11,9 @@ import pytest
 from swarmlet.lab.cluster import Lab
 from tests import docker_client
 from tests.engine.engine import EngineMissing, root_file_system
-from tests.network.projects import WAIT_SECONDS, Project
+from tests.network.lab_projects import WAIT_SECONDS, Project
 from tests.network.test_project_folders import QUICK, lab, old_lab, project, up_with_old_client, upgrade
-from tests.unit.compose.up.projects import commit, git
+from tests.unit.compose.up.temporary_projects import commit, git
 
 __all__ = ["lab", "old_lab", "project"]
 

@@ -11,8 +11,8 @@ from swarmlet.node.backup import file_format
 from tests.network import faults, postgres, restic
 from tests.network import test_project_folders as folders
 from tests.network.backup_lab import running_site
+from tests.network.lab_projects import projects
 from tests.network.postgres_stack import IMAGE, PSQL, PostgresStack, load_image
-from tests.network.projects import projects
 from tests.released import sources
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(900)]

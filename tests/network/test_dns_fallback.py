@@ -25,7 +25,7 @@ from swarmlet.api.networks import RESOLVER_ADDRESS
 from swarmlet.network.attachments import Endpoint
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.dns_fallback import DnsFallback
-from tests.network.hosts import Host, can_make_namespaces, segment
+from tests.network.namespace_hosts import Host, can_make_namespaces, segment
 from tests.released import RELEASES, sources
 
 pytestmark = [

@@ -14,7 +14,7 @@ from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.netlink.xfrm import NETLINK_XFRM, Policy
 from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
-from tests.network.hosts import can_make_namespaces
+from tests.network.namespace_hosts import can_make_namespaces
 from tests.network.overlaying import NETWORK, Container, cluster, has_esp
 
 pytestmark = [

@@ -12,7 +12,7 @@ from swarmlet.network.balancer.forwarded import InterfaceWatch, WithForwarded
 from swarmlet.network.balancer.nftables import FORWARDED_TABLE
 from swarmlet.network.netfilter.libnftables import Nft
 from tests.network.balancing import PORT, VIP, Bench
-from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, can_make_namespaces, segment
+from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,

@@ -24,8 +24,8 @@ from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.ingress.routing_mesh import Attach
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable
-from tests.network.hosts import Client, can_make_namespaces
 from tests.network.mesh import NETWORK_ID, TARGET, Mesh, serving_mesh
+from tests.network.namespace_hosts import Client, can_make_namespaces
 
 pytestmark = [
     pytest.mark.root,

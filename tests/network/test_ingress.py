@@ -25,7 +25,8 @@ from swarmlet.network.ingress.routing_mesh import IngressNetwork
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.traffic import Traffic
-from tests.network.hosts import (
+from tests.network.mesh import NETWORK_ID, NODES, TARGET, Mesh, serving_mesh
+from tests.network.namespace_hosts import (
     RESPONSE_TIMEOUT_SECONDS,
     SCTP,
     UDP,
@@ -34,7 +35,6 @@ from tests.network.hosts import (
     can_make_namespaces,
     ip_batch,
 )
-from tests.network.mesh import NETWORK_ID, NODES, TARGET, Mesh, serving_mesh
 
 pytestmark = [
     pytest.mark.root,

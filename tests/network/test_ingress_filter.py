@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.network.ingress.isolation import TABLE, IptablesFilter, NftablesFilter, TargetPort
 from swarmlet.network.overlay_spec import mac_of
-from tests.network.hosts import TCP, UDP, Client, again, can_make_namespaces, ip_batch, segment
+from tests.network.namespace_hosts import TCP, UDP, Client, again, can_make_namespaces, ip_batch, segment
 
 pytestmark = [
     pytest.mark.root,

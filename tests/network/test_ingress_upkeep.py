@@ -19,8 +19,8 @@ from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork, choos
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import BalancerFailed
-from tests.network.hosts import UDP, Client, again, can_make_namespaces, ip_batch, segment
 from tests.network.mesh import NODES, Mesh, serving_mesh
+from tests.network.namespace_hosts import UDP, Client, again, can_make_namespaces, ip_batch, segment
 
 pytestmark = [
     pytest.mark.root,

@@ -11,7 +11,7 @@ import pytest
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netlink.ipset import ADDRESSES, PORTS, IpSet, Kind, Port
 from swarmlet.network.virtual_services import BalancerFailed
-from tests.network.hosts import TCP, UDP, Host, can_make_namespaces, segment
+from tests.network.namespace_hosts import TCP, UDP, Host, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,

@@ -11,7 +11,7 @@ import pytest
 
 from swarmlet.network.netfilter.iptables import Iptables, Rules
 from swarmlet.network.virtual_services import BalancerFailed
-from tests.network.hosts import UDP, Client, Host, can_make_namespaces, segment
+from tests.network.namespace_hosts import UDP, Client, Host, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,

@@ -29,8 +29,17 @@ from swarmlet.network.netlink import namespaces
 from swarmlet.network.proxy import server, tcp
 from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.table import EndpointTable
-from tests.network.hosts import TCP, UDP, Client, Host, again, can_make_namespaces, has_ipv6, ip_batch
 from tests.network.mesh import NETWORK_ID, TARGET, Mesh, mesh
+from tests.network.namespace_hosts import (
+    TCP,
+    UDP,
+    Client,
+    Host,
+    again,
+    can_make_namespaces,
+    has_ipv6,
+    ip_batch,
+)
 
 pytestmark = [
     pytest.mark.root,

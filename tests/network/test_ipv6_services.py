@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.lab import cluster, hosts
 from tests.e2e.conftest import running_hosts
-from tests.network.hosts import has_ipv6
+from tests.network.namespace_hosts import has_ipv6
 from tests.network.test_overlay_services import IMAGE, WHO, Overlay
 
 pytestmark = [

@@ -19,7 +19,7 @@ from swarmlet.network.netfilter.ruletable import RuleTable
 from swarmlet.network.virtual_services import Balancer, BalancerFailed, VirtualService
 from swarmlet.node.process.openfiles import allow_open_files
 from tests.network.balancing import IN_IPV6, OTHER_VIP, PORT, VIP, BalancerConformance, Bench
-from tests.network.hosts import RESPONSE_TIMEOUT_SECONDS, again, can_make_namespaces, segment
+from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, again, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,

@@ -22,7 +22,7 @@ from swarmlet.network.netlink.rtnetlink import Change, Refusal, RouteSocket
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.overlay_spec import OverlayFailed, OverlaySpec, OverlayUnsupported, Repairs
 from swarmlet.network.reattach import plug_in_again
-from tests.network.hosts import UDP, Host, can_make_namespaces, ip
+from tests.network.namespace_hosts import UDP, Host, can_make_namespaces, ip
 from tests.network.overlaying import (
     NETWORK,
     NOBODY,

@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.overlay_spec import Repairs
-from tests.network.hosts import can_make_namespaces, ip
+from tests.network.namespace_hosts import can_make_namespaces, ip
 from tests.network.overlaying import (
     NETWORK,
     NOBODY,

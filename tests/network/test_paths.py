@@ -19,7 +19,7 @@ from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
 from tests.released import sources
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

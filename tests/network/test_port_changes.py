@@ -16,7 +16,7 @@ from swarmlet.lab import hosts
 from swarmlet.lab.client import NodeClient
 from swarmlet.lab.cluster import Lab
 from tests.engine.engine import EngineMissing, root_file_system
-from tests.network.hosts import has_ipv6
+from tests.network.namespace_hosts import has_ipv6
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
 

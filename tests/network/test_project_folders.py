@@ -21,9 +21,9 @@ from swarmlet.lab.cluster import Lab
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.backup_lab import running_site
-from tests.network.projects import Project, projects
+from tests.network.lab_projects import Project, projects
 from tests.released import sources
-from tests.unit.compose.up.projects import commit, git
+from tests.unit.compose.up.temporary_projects import commit, git
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

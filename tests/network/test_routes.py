@@ -25,7 +25,7 @@ from tests.e2e.conftest import running_lab
 from tests.e2e.hostdaemons import restart_daemon
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import echo_server, traefik
-from tests.network.hosts import has_ipv6
+from tests.network.namespace_hosts import has_ipv6
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 

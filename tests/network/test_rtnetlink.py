@@ -14,7 +14,7 @@ from pyroute2.netlink.rtnl.ndmsg import ndmsg
 from swarmlet.network.netlink import fdb, links, underlay
 from swarmlet.network.netlink.links import Link
 from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, encode
-from tests.network.hosts import Host, can_make_namespaces, segment
+from tests.network.namespace_hosts import Host, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,

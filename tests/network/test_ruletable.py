@@ -17,7 +17,7 @@ from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.ruletable import RuleTable
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.virtual_services import BalancerFailed
-from tests.network.hosts import Host, can_make_namespaces, segment
+from tests.network.namespace_hosts import Host, can_make_namespaces, segment
 
 pytestmark = [
     pytest.mark.root,

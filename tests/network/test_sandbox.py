@@ -27,7 +27,7 @@ from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed
-from tests.network.hosts import can_make_namespaces, delete_namespaces, ip, ip_batch
+from tests.network.namespace_hosts import can_make_namespaces, delete_namespaces, ip, ip_batch
 
 pytestmark = [
     pytest.mark.root,

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from tests.dockerclient import DOCKER
+from tests.docker_recorder import DOCKER
 
 COMMAND_TIMEOUT_SECONDS: Final = 90
 SETTLED_TIMEOUT_SECONDS: Final = 60

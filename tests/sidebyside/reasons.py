@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from tests.dockerclient import docker_says, flags_of
+from tests.docker_recorder import docker_says, flags_of
 from tests.sidebyside.compare import Difference, lines_of
 from tests.sidebyside.script import PARTS
 

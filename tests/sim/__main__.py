@@ -28,9 +28,9 @@ from pathlib import Path
 
 import structlog
 
-from tests.sim.schedule import Schedule
-from tests.sim.search import MIXTURE, SCHEDULES, Outcome, broken, gist, play, schedule_of, search
-from tests.sim.shrink import Shrinking
+from tests.sim.harness.runs.schedule import Schedule
+from tests.sim.harness.runs.search import MIXTURE, SCHEDULES, Outcome, broken, gist, play, schedule_of, search
+from tests.sim.harness.runs.shrink import Shrinking
 
 HASH_SEED = "0"
 LINES_MAX = 60

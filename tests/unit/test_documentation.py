@@ -15,7 +15,7 @@ import yaml
 from swarmlet.cli.errors import CliError
 from tests.commandline import parsed
 from tests.documentation import PAGES, ROOT, Typed, blocks, command_lines
-from tests.unit.compose.up.projects import translated
+from tests.unit.compose.up.temporary_projects import translated
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.dockerclient import flags_of
+from tests.docker_recorder import flags_of
 from tools import parity
 
 

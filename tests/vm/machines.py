@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from swarmlet.lab import hosts
 from tests.deploy.machines import Machines
-from tests.vm import image, uml
+from tests.vm import disk_image, uml
 
 _MEMORY_MIB = 1024
 _HALT_TIMEOUT_SECONDS = 300.0
@@ -24,7 +24,7 @@ class VirtualMachines(Machines):
 
     def make_disk(self) -> None:
         """What each finds when it is switched on for the first time, `wheels` among it."""
-        image.make_bare(self.directory, wheels=self.directory / "wheels", key=self.key)
+        disk_image.make_bare(self.directory, wheels=self.directory / "wheels", key=self.key)
 
     def _start(self, name: str) -> None:
         here = self.directory / name

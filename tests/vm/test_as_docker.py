@@ -17,7 +17,7 @@ import pytest
 from tests.deploy.site import until
 from tests.deploy.wheels import build_wheel, pack_requirements
 from tests.engine.engine import root_file_system
-from tests.vm import image
+from tests.vm import disk_image
 from tests.vm.lab import why_not
 from tests.vm.machines import VirtualMachines
 
@@ -45,7 +45,7 @@ def machines():
     try:
         pack_requirements(machines.directory / "wheels")
         build_wheel(machines.directory)
-        image.make_prepared(machines.directory, wheels=machines.directory / "wheels", key=machines.key)
+        disk_image.make_prepared(machines.directory, wheels=machines.directory / "wheels", key=machines.key)
         machines.boot(*NODES)
         yield machines
     finally:

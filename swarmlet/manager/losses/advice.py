@@ -1,4 +1,4 @@
-"""The remedies that refusals print. `tests/sim/test_remedies.py` carries each of them out."""
+"""The remedies that refusals print. `tests/sim/stories/data/test_remedies.py` carries each of them out."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from swarmlet.api.errors import FailedPrecondition, NotFound, NotLeader, Unavail
 from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import run_to_completion
 from tests.builders import a_service, a_task
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.simulated import Behaviour, NoProxy, SimulatedRuntime
 from tests.unit.agent.fakes import NODE_ID, TIMEOUT_SECONDS, FakeManager, an_agent, assigned
 

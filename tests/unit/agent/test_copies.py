@@ -8,7 +8,7 @@ from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Unavailable
 from swarmlet.node.security.copies import CopyMark, OriginalAnswers
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.simulated import Behaviour, SimulatedRuntime
 from tests.unit.agent.fakes import FakeManager, an_agent, assigned
 

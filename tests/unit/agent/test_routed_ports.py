@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.agent import routed_ports
 from swarmlet.api import pb
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.simulated import Behaviour, SimulatedController, SimulatedRuntime
 from tests.unit.agent.fakes import FakeManager, an_agent, assigned
 

@@ -16,7 +16,7 @@ from swarmlet.control import usage_history
 from swarmlet.runtime.base import Usage
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node, a_service, a_task
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.control.fakes import make_desk
 
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from swarmlet.api import docker_json, pb
 from swarmlet.cli.root import cli
-from tests.dockerclient import DOCKER, Recorder, client_version, flags_of, recording
+from tests.docker_recorder import DOCKER, Recorder, client_version, flags_of, recording
 from tests.unit.cli.docker_flags import CONTAINER, CREATED, HEALTH, NOT_IN_THE_SPEC, OBJECTS, ROLLOUT
 from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, network
 

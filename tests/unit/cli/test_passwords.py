@@ -21,7 +21,7 @@ from swarmlet.monitoring.rows import ROWS
 from swarmlet.stack.redaction import Redaction
 from tests.builders import a_node, a_secret
 from tests.unit.cli.commands.test_backup import SECRET, URL
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 from tests.unit.dashboard.pages import the_pages
 
 MARK = "hunter"

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.compose.yaml_loader import ComposeError
-from tests.unit.compose.projects import a_stack
+from tests.unit.compose.compose_files import a_stack
 
 
 def test_a_service_is_created_after_those_that_must_be_healthy_first() -> None:

@@ -12,8 +12,8 @@ from swarmlet.cli.commands.service.change import create
 from swarmlet.cli.commands.service.spec import build_spec
 from swarmlet.compose.export import describe
 from swarmlet.control.validation.service_spec import fill_defaults
-from tests.unit.compose.projects import a_stack
-from tests.unit.compose.up.projects import translated
+from tests.unit.compose.compose_files import a_stack
+from tests.unit.compose.up.temporary_projects import translated
 
 NO_SETTINGS = {"--detach", "--quiet", "--wait-timeout", "--no-resolve-image", "--with-registry-auth"}
 """The commands that deploy files have flags for the same."""

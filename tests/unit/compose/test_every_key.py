@@ -21,7 +21,7 @@ from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.translation import translate
 from swarmlet.compose.validation import validate
 from swarmlet.compose.yaml_loader import ComposeError
-from tests.unit.compose.up.projects import an_application, write
+from tests.unit.compose.up.temporary_projects import an_application, write
 
 SCHEMAS = {"up": project_schema.FILE, "deploy": schema.FILE, "deploy --build": with_build(schema.FILE)}
 WITHOUT_MEANING = {"version", "services.web.expose.0", "services.web.expose"}

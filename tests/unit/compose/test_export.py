@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.compose.convert import Stack, convert
 from swarmlet.compose.export import changed, describe
 from swarmlet.compose.project import Source, read
-from tests.unit.compose.projects import a_stack
+from tests.unit.compose.compose_files import a_stack
 
 FILE = """
 services:

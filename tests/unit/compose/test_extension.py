@@ -3,8 +3,8 @@
 import pytest
 
 from swarmlet.api import pb
-from tests.unit.compose.projects import a_project, a_stack
-from tests.unit.compose.up.projects import an_application, translated
+from tests.unit.compose.compose_files import a_project, a_stack
+from tests.unit.compose.up.temporary_projects import an_application, translated
 
 NOT_READ = "x-swarmlet is not read here: "
 

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.compose.interpolation import MissingVariable, Variables, substitute
 from swarmlet.compose.yaml_loader import ComposeError
-from tests.unit.compose.projects import a_project
+from tests.unit.compose.compose_files import a_project
 
 KNOWN = {"FULL": "value", "EMPTY": ""}
 

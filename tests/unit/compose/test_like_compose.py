@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.compose import envfile
 from swarmlet.compose.yaml_loader import ComposeError
-from tests.unit.compose.projects import a_project
+from tests.unit.compose.compose_files import a_project
 
 
 def with_dotenv(text):

@@ -15,8 +15,8 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.compose.convert import Stack, convert
 from swarmlet.compose.project import Project, Source, read
-from tests.dockerclient import DOCKER, Recorder, client_version, docker_says, recording
-from tests.unit.compose.projects import EXTERNAL, STACKS, VARIABLES, files_of
+from tests.docker_recorder import DOCKER, Recorder, client_version, docker_says, recording
+from tests.unit.compose.compose_files import EXTERNAL, STACKS, VARIABLES, files_of
 
 # Docker's client before 23 reads these in another way, or not at all.
 NEW = ("dnsrr", "everything", "job", "merged")

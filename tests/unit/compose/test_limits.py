@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.unit.compose.projects import a_stack
+from tests.unit.compose.compose_files import a_stack
 
 WEB = "services:\n  web:\n    image: a\n"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.compose.yaml_loader import ComposeError
-from tests.unit.compose.projects import a_project, a_stack
+from tests.unit.compose.compose_files import a_project, a_stack
 
 EVERY_KEY = """
 x-common: &common {x-y: 1}

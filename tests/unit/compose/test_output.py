@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from swarmlet.compose.output import write
 from swarmlet.compose.project import Project, Source, read
-from tests.unit.compose.projects import STACKS, VARIABLES, a_project, files_of
+from tests.unit.compose.compose_files import STACKS, VARIABLES, a_project, files_of
 
 
 def read_again(text: str, *, interpolated: bool = True) -> Project:

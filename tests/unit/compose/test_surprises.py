@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.compose import envfile, field_types, project, service, syntax
-from tests.unit.compose.projects import a_project
+from tests.unit.compose.compose_files import a_project
 
 
 def test_what_an_env_file_keeps_is_said_with_its_lines() -> None:

@@ -14,7 +14,7 @@ from swarmlet.registry import pinning
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_network, a_node, a_service, a_task
 from tests.unit.dashboard.pages import Pages, the_pages
-from tests.unit.registry.server import answering
+from tests.unit.registry.memory_registry import answering
 
 OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
 

@@ -19,13 +19,13 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.engineapi.server import EngineAPI
 from swarmlet.engineapi.tls_listener import TlsListener, server_context
 from tests.builders import a_service
-from tests.dockerclient import DOCKER
+from tests.docker_recorder import DOCKER
 from tests.mockengine import MockEngine, Request, mock_engine
 from tests.unit.control.fakes import make_desk
 from tests.unit.engineapi.api import FakeNode
 from tests.unit.engineapi.logs import Told, a_line
 from tests.unit.network.servers import eventually, reset
-from tests.unit.registry.server import authority
+from tests.unit.registry.memory_registry import authority
 
 
 def certificates(directory: Path, name: str) -> Path:

@@ -1,4 +1,7 @@
-"""What a change would lose, and above all what it would not. `tests/sim/test_losses.py` runs the commands."""
+"""What a change would lose, and above all what it would not.
+
+`tests/sim/stories/data/test_losses.py` runs the commands.
+"""
 
 from copy import deepcopy
 

@@ -19,7 +19,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.watch import Change
 from tests.builders import a_node, a_service, make_store
-from tests.sim.clock import VirtualLoop, run_virtually
+from tests.sim.harness.world.clock import VirtualLoop, run_virtually
 
 
 def wall_clock() -> datetime:

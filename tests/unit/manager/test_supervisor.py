@@ -8,7 +8,7 @@ import pytest
 from swarmlet.api.errors import Unavailable
 from swarmlet.manager.supervisor import STABLE_SECONDS, supervise
 from swarmlet.util.task_set import cancel
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 
 
 def starts_of(seconds, **jobs):

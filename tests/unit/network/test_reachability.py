@@ -16,7 +16,7 @@ from swarmlet.network.reachability import IDLE_PROBES_MAX, PROBES_MAX, NodePath,
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.util.task_set import cancel
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.network.endpoints import make_endpoint, make_network, make_service, make_table, read
 
 HERE, THERE = "10.0.1.5", "10.0.1.6"

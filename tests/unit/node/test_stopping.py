@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.agent.agent import BACKOFF_SECONDS_MAX
 from swarmlet.node import stopping
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 
 
 @pytest.mark.parametrize(("leader_after", "is_announced"), [(2 * BACKOFF_SECONDS_MAX, True), (60, False)])

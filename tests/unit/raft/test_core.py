@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.raft import leader
 from swarmlet.raft.snapshot import Snapshot
 from swarmlet.raft.state import FOLLOWER, LEADER, IncomingSnapshot, RaftSettings
-from tests.sim.scripted import Group, scripted
+from tests.sim.harness.raft.scripted import Group, scripted
 
 ADD, REMOVE = pb.MembershipChange.ADD, pb.MembershipChange.REMOVE
 

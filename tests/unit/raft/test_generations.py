@@ -10,8 +10,8 @@ from swarmlet.api import pb
 from swarmlet.raft.recovery import replay, reset_members
 from swarmlet.raft.state import FOLLOWER, LEADER
 from tests.restoring import Whole
-from tests.sim.disks import DiskJournal
-from tests.sim.scripted import Group, scripted
+from tests.sim.harness.raft.scripted import Group, scripted
+from tests.sim.harness.world.disks import DiskJournal
 
 
 class Forgetful:

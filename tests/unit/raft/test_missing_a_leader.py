@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from swarmlet.raft.state import LEADER
-from tests.sim.scripted import Group, scripted
+from tests.sim.harness.raft.scripted import Group, scripted
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from swarmlet.raft.snapshot_transfer import restore_at_once
 from swarmlet.raft.state import DATA, LEADER, MEMBERSHIP, NOOP, RaftSettings, SnapshotCarrier
 from swarmlet.raft.wal import Journal, JournalCorrupt
 from tests.restoring import Whole
-from tests.sim.disks import DiskSnapshotReader
+from tests.sim.harness.world.disks import DiskSnapshotReader
 
 KEYS = KeyRing(SealingKey.generate())
 SURVIVOR = pb.RaftMember(node_id="a", address="a:2")

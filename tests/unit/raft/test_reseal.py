@@ -19,7 +19,7 @@ from swarmlet.raft.node import RaftNode
 from swarmlet.raft.snapshot import Snapshot
 from swarmlet.raft.state import DATA, NOOP, RaftSettings
 from swarmlet.raft.wal import Journal
-from tests.sim.threads import SimulatedThread
+from tests.sim.harness.world.threads import SimulatedThread
 from tests.unit.raft.managers import eventually
 from tests.unit.raft.nodes import new_node, running
 

@@ -20,7 +20,7 @@ from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.snapshot import Snapshot, encoded
 from swarmlet.raft.snapshot_transfer import FEED_BYTES, SnapshotManager
 from swarmlet.raft.state import IncomingSnapshot, RaftSettings, SnapshotTransfer
-from tests.sim.threads import SimulatedThread
+from tests.sim.harness.world.threads import SimulatedThread
 
 COVERED = Snapshot(20, 2, [pb.RaftMember(node_id="a", address="a:1")])
 SETTINGS = RaftSettings(snapshot_chunk_bytes=100_000)

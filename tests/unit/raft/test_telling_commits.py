@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.raft.leader import COMMIT_NOTIFY_SECONDS
-from tests.sim.scripted import Group, scripted
+from tests.sim.harness.raft.scripted import Group, scripted
 
 
 @pytest.fixture

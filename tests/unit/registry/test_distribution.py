@@ -17,7 +17,7 @@ from swarmlet.registry.distribution import DOCUMENT_BYTES_MAX, NOBODY, Credentia
 from swarmlet.registry.endpoints import Endpoint
 from swarmlet.registry.reference import ImageReference
 from swarmlet.util import enginesettings
-from tests.unit.registry.server import Answer, answering, authority
+from tests.unit.registry.memory_registry import Answer, answering, authority
 
 LIST = json.dumps(
     {

@@ -10,7 +10,7 @@ import pytest
 
 from swarmlet.registry import credentials
 from swarmlet.registry.tags import check_tag
-from tests.unit.registry.server import answering
+from tests.unit.registry.memory_registry import answering
 from tests.unit.registry.test_distribution import DIGEST, LIST
 
 RIGHT = f"Basic {base64.b64encode(b'web:fresh').decode()}"

@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime import folder_copies, folder_files
 from swarmlet.runtime.folder_files import RECORD, Folder, path_key
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 
 class Volume:

@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.control.audit import AuthoredControl
 from swarmlet.control.frontend import send_request
 from tests.builders import a_node
-from tests.unit.compose.projects import a_stack
+from tests.unit.compose.compose_files import a_stack
 from tests.unit.stack.swarm import Swarm
 
 SHOP = """

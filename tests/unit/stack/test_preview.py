@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.manager.scheduler import trial
 from swarmlet.stack.report import as_json, as_text
 from tests.builders import GIB, a_node
-from tests.unit.compose.projects import STACKS, VARIABLES, a_stack
+from tests.unit.compose.compose_files import STACKS, VARIABLES, a_stack
 from tests.unit.stack.exactness import check_stack
 from tests.unit.stack.swarm import Swarm
 

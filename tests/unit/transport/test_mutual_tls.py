@@ -23,7 +23,7 @@ from swarmlet.ca.route_certificates import sign_with_root
 from swarmlet.transport.authorization import FOR_ALL_NODES, FOR_MANAGERS, Peer
 from swarmlet.transport.grpc_credentials import CHANNEL_OPTIONS, SERVER_OPTIONS, channel, server_credentials
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, WORKER, Cluster
-from tests.unit.ca.served import (
+from tests.unit.ca.mtls_server import (
     MEMBERSHIP,
     PUBLISH,
     RENEW,

@@ -13,7 +13,7 @@ import pytest
 from swarmlet.transport.grpc_credentials import channel
 from swarmlet.transport.grpc_streams import CallStatus
 from tests.unit.ca.builders import Cluster
-from tests.unit.ca.served import FOREVER, PUBLISH, STREAM_STREAM, UNARY_STREAM, Served, serving
+from tests.unit.ca.mtls_server import FOREVER, PUBLISH, STREAM_STREAM, UNARY_STREAM, Served, serving
 
 CLUSTER = Cluster()
 SERVER = CLUSTER.manager("server")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.ca.builders import Cluster
-from tests.unit.ca.served import serving
+from tests.unit.ca.mtls_server import serving
 
 CLUSTER = Cluster()
 

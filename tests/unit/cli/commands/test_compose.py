@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.compose.export import describe
 from swarmlet.engineapi.preserve_fields import preserve_fields
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 SHOP = """
 name: shop

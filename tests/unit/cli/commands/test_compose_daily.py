@@ -13,7 +13,7 @@ from swarmlet.cli.commands.compose import tasks
 from swarmlet.cli.images import build
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_node
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 SHOP = """
 name: shop

@@ -19,7 +19,7 @@ from swarmlet.rules.project_files import RECORD
 from swarmlet.runtime import folder_files
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node, a_service
-from tests.unit.compose.up.projects import commit, git, translated, write
+from tests.unit.compose.up.temporary_projects import commit, git, translated, write
 
 ANONYMOUS = "a" * 64
 

@@ -12,7 +12,7 @@ import pytest
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.rules.project_files import folder_names
 from tests.builders import a_node
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 SHOP = """\
 name: shop  # of the team

@@ -14,7 +14,7 @@ from swarmlet.compose.up.stale_files import stale_file_notices
 from swarmlet.runtime.folder_files import path_key
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
-from tests.unit.compose.up.projects import commit, git, write
+from tests.unit.compose.up.temporary_projects import commit, git, write
 from tests.unit.compose.up.test_mounts import deployed_by, laid, mounting
 
 SQLITE = b"SQLite format 3\0rows"

@@ -6,7 +6,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
 from swarmlet.compose.yaml_loader import ComposeError
-from tests.unit.compose.up.projects import translated, web
+from tests.unit.compose.up.temporary_projects import translated, web
 
 MIB = 1 << 20
 GPU = {"Count": -1, "Capabilities": ["gpu"]}

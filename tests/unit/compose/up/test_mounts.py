@@ -13,7 +13,7 @@ from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
-from tests.unit.compose.up.projects import translated, write
+from tests.unit.compose.up.temporary_projects import translated, write
 
 OLD = Deployed(obstacle="upgrade all managers")
 

@@ -15,7 +15,7 @@ from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.proposal import as_lists, as_yaml
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.project_files import folder_names
-from tests.unit.compose.up.projects import commit, write
+from tests.unit.compose.up.temporary_projects import commit, write
 from tests.unit.compose.up.test_contents import SQLITE, clone, packed, said, sent
 from tests.unit.compose.up.test_mounts import container_of, deployed_by, laid, mounting
 

@@ -10,7 +10,7 @@ from swarmlet.cli.root import cli
 from swarmlet.compose.up.schema import split_words
 from swarmlet.compose.yaml_loader import ComposeError
 from tests.docker_client import PROGRAMS
-from tests.unit.compose.up.projects import an_application, write
+from tests.unit.compose.up.temporary_projects import an_application, write
 
 COMPOSE = PROGRAMS / "docker-compose"
 WEB = "services: {web: {image: web}}"

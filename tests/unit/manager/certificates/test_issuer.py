@@ -13,8 +13,8 @@ from swarmlet.manager.certificates import issuer, lifecycle
 from swarmlet.manager.certificates.outside import NameCheck, OrderError, RateLimited
 from tests.builders import NOW
 from tests.certificates import a_leaf
-from tests.sim.authority import DIRECTORY, Authority
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.authority import DIRECTORY, Authority
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.manager.certificates.leader import leading
 
 SHOP, BLOG = "shop.example.com", "blog.example.com"

@@ -13,7 +13,7 @@ from swarmlet.monitoring.problems import detection as problems
 from swarmlet.rules.copies import describe_copies
 from swarmlet.util.task_set import cancel
 from tests.builders import a_node, make_store
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.manager.dispatcher.fakes import leading
 
 OLD, NEW = "10.0.0.2", "10.0.0.3"

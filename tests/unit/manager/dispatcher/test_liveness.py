@@ -16,7 +16,7 @@ from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
 from swarmlet.store.store import Store, Transaction
 from tests.builders import NOW, LocalProposer, a_cluster, a_node, make_store
-from tests.sim.clock import VirtualLoop, run_virtually
+from tests.sim.harness.world.clock import VirtualLoop, run_virtually
 from tests.unit.manager.dispatcher.fakes import (
     FakeAgent,
     a_published_service,

@@ -11,7 +11,7 @@ import pytest
 
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.manager.dispatcher.session_balancer import balance_sessions, moves
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 
 
 class Agent:

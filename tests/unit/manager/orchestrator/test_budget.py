@@ -1,4 +1,7 @@
-"""What only the store's order decides about a budget. tests/sim/test_budget.py has the acts."""
+"""What only the store's order decides about a budget.
+
+tests/sim/stories/services/test_budget.py has the acts.
+"""
 
 from __future__ import annotations
 

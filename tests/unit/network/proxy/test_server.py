@@ -20,7 +20,7 @@ from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import cancel
 from tests.freeport import free_port
-from tests.network.hosts import has_ipv6
+from tests.network.namespace_hosts import has_ipv6
 from tests.unit.network.servers import (
     HOST,
     TIMEOUT_SECONDS,

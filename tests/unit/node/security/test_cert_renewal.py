@@ -19,7 +19,7 @@ from swarmlet.node.connection_warnings import certificate_remedy
 from swarmlet.node.security import cert_renewal
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.transport.authorization import Peer
-from tests.sim.clock import run_virtually
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.ca.builders import MANAGER, WORKER, Cluster
 
 HOUR = timedelta(hours=1)

@@ -1,4 +1,7 @@
-"""The flags and Compose keys of a disruption budget. tests/sim/test_budget.py has what it does."""
+"""The flags and Compose keys of a disruption budget.
+
+tests/sim/stories/services/test_budget.py has what it does.
+"""
 
 import json
 

@@ -26,7 +26,7 @@ from swarmlet.store.tables import StoredObject
 from tests.builders import a_config, a_network, a_node
 from tests.unit.cli.cluster import Cluster
 from tests.unit.cli.fakes import lines
-from tests.unit.registry.server import answering
+from tests.unit.registry.memory_registry import answering
 
 SHOP = """
 services:

@@ -12,7 +12,7 @@ from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_config, a_network, a_secret
 from tests.unit.cli.cluster import Cluster
-from tests.unit.compose.projects import EXTERNAL, STACKS, VARIABLES, WINDOWS, files_of
+from tests.unit.compose.compose_files import EXTERNAL, STACKS, VARIABLES, WINDOWS, files_of
 
 
 @pytest.fixture

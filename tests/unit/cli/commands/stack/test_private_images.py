@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.registry import credentials
 from tests.unit.cli.commands.stack.test_commands import deploy
-from tests.unit.registry.server import answering
+from tests.unit.registry.memory_registry import answering
 
 
 @pytest.fixture

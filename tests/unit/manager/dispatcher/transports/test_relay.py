@@ -29,7 +29,7 @@ from swarmlet.transport.bootstrap import RELAY_PROTOCOL
 from swarmlet.transport.dialer import Dialer
 from swarmlet.transport.framing import framed
 from tests.builders import a_node, make_store
-from tests.sim.clock import VirtualLoop, run_virtually
+from tests.sim.harness.world.clock import VirtualLoop, run_virtually
 from tests.unit.ca.bootstrapped import CLUSTER, SERVER
 from tests.unit.manager.dispatcher.fakes import (
     TIMEOUT_SECONDS,

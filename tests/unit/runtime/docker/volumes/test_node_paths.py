@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker.volumes import node_paths
-from tests.unit.compose.up.projects import write
+from tests.unit.compose.up.temporary_projects import write
 
 
 @pytest.fixture(autouse=True)

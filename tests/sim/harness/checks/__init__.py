@@ -1,0 +1,1 @@
+"""What must hold in a simulated cluster, at every moment and at the end."""

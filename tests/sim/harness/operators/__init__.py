@@ -1,0 +1,1 @@
+"""Simulated operators, who run the real commands."""

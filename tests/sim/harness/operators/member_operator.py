@@ -1,0 +1,192 @@
+"""An operator who runs a clustered program with the real commands: as one service, or as one for each member.
+
+`budget_invariants` judges every stop. `fewest` counts in the engines how many members really ran.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shlex
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from swarmlet.api import pb, taskstate
+from tests.sim.harness.checks.budget_invariants import BudgetChecker
+from tests.sim.harness.operators.operator_base import Operator
+from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
+from tests.sim.harness.operators.terminal import Result
+from tests.sim.harness.runs.clusterruns import exceptions_are_violations
+from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.volumes import VolumeEngine
+from tests.simulated import Behaviour
+
+STACK = "m"
+LATE_CRASH_SECONDS = 25.0
+_AT_REST = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
+
+
+class MemberEngine(VolumeEngine):
+    """Also knows the image "late", which crashes after 25 s. Its other images take a second to start."""
+
+    def _behaviour_of_image(self, task: pb.Task) -> Behaviour:
+        match task.spec.container_spec.image.partition(":")[0]:
+            case "late":
+                return Behaviour(start_seconds=1.0, run_seconds=LATE_CRASH_SECONDS, exit_code=1)
+            case "ok":
+                return Behaviour(start_seconds=1.0, stop_seconds=0.2)
+        return super()._behaviour_of_image(task)
+
+
+def member_file(
+    *,
+    replicas: tuple[int, ...] = (3,),
+    image: str = "ok:1",
+    limit: int | None = 1,
+    has_volumes: bool = True,
+    hostname: str = "",
+    per_node: int = 1,
+    extension: Mapping[str, Any] | None = None,
+    **rollout: Any,
+) -> dict[str, Any]:
+    """A Compose file with a service for each of `replicas`: "db", or the group "db1", "db2" and so on."""
+    names = ["db"] if len(replicas) == 1 else [f"db{number}" for number in range(1, len(replicas) + 1)]
+    budget = {"max_unavailable": limit, **({"max_unavailable_group": "db"} if len(names) > 1 else {})}
+    rollout = {"monitor": "10s", **rollout}
+    services = {
+        name: {
+            "image": image,
+            "hostname": hostname,
+            "secrets": ["key"],
+            "volumes": [f"{name}:/data"] if has_volumes else [],
+            "deploy": {
+                "replicas": count,
+                "placement": {"max_replicas_per_node": per_node},
+                "restart_policy": {"delay": "2s"},
+                "update_config": dict(rollout),
+            },
+            "x-swarmlet": {
+                "pin_volumes": has_volumes,
+                **({} if limit is None else budget),
+                **(extension or {}),
+            },
+        }
+        for name, count in zip(names, replicas, strict=True)
+    }
+    volumes = {name: {"name": name + "-{{.Task.Slot}}"} for name in names}
+    return {"services": services, "volumes": volumes, "secrets": {"key": {"external": True}}}
+
+
+class MemberOperator(Operator):
+    def __init__(self, world: ClusterWorld, directory: Path, rng: random.Random) -> None:
+        super().__init__(world, directory, rng)
+        self.checker = BudgetChecker(self._view, world.invariants.violation)
+        self.settings: dict[str, Any] = {}
+        """Those of `member_file` that were deployed last."""
+        self.fewest = 0
+        """How many members have run at least, since `count_from_now`."""
+        self.most_of_one = 0
+        """How many tasks of one member have run at most."""
+        self._secrets = 0
+        self._contexts = ExitStack()
+        self._contexts.enter_context(hosts_without_ssh(world, set()))
+        self._contexts.enter_context(world.invariants.truth.watching(self.checker.hear))
+        self._counting = world.loop.call_soon(self._count)
+
+    def close(self) -> None:
+        self._counting.cancel()
+        self._contexts.close()
+        self.world.close()
+
+    # ---- acts
+
+    async def start(self, **settings: Any) -> None:
+        await self.run("secret create key FILE")
+        await self.deploy(**settings)
+        await self.until_at_rest()
+        self.count_from_now()
+
+    async def run(self, line: str) -> Result:
+        """FILE stands for a file with new content."""
+        self._secrets += 1
+        (file := self._directory / "key").write_text(f"key {self._secrets}")
+        return await self._run(*shlex.split(line.replace("FILE", str(file))))
+
+    async def deploy(self, *flags: str, **changes: Any) -> Result:
+        self.settings |= changes
+        (file := self._directory / "compose.yaml").write_text(yaml.safe_dump(member_file(**self.settings)))
+        words = ("stack", "deploy", "--resolve-image", "never", *(flags or ["--detach=false"]))
+        return await self._run(*words, "-c", str(file), STACK)
+
+    def crash_member(self, number: int) -> None:
+        if tasks := self.running():
+            task = tasks[number % len(tasks)]
+            if (running := self.world.hosts[task.node_id].engine.task(task.id)) is not None:
+                running.end(1)
+
+    async def recover(self) -> None:
+        """Ends all faults and drains."""
+        await self._end_faults()
+        await self._activate_nodes()
+
+    # ---- what is to be seen
+
+    def services(self) -> list[pb.Service]:
+        return sorted(self._view.services, key=lambda service: service.spec.name)
+
+    def running(self) -> list[pb.Task]:
+        return sorted(filter(taskstate.is_running, self._view.tasks), key=lambda task: task.name)
+
+    def images(self) -> Counter[str]:
+        return Counter(task.spec.container_spec.image for task in self.running())
+
+    def waits(self) -> list[str]:
+        return [each.budget_wait.reason for each in self.services() if each.HasField("budget_wait")]
+
+    def is_at_rest(self) -> bool:
+        """Whether all replicas run with their service's spec, and nothing waits."""
+        wanted = [task for task in self._view.tasks if taskstate.is_desired(task)]
+        specs = {each.id: each.spec for each in self.services()}
+        return (
+            len(wanted) == len(self.running()) == sum(s.mode.replicated.replicas for s in specs.values())
+            and all(t.spec.container_spec == specs[t.service_id].task_template.container_spec for t in wanted)
+            and all(service.update_status.state in _AT_REST for service in self.services())
+            and not self.waits()
+        )
+
+    async def until_at_rest(self, seconds: float = 300.0) -> None:
+        if not await self.world.until(self.is_at_rest, seconds, poll_seconds=0.5):
+            self.world.invariants.violation(f"the members do not come to rest ({self.waits()})")
+
+    def count_from_now(self) -> None:
+        self.fewest, self.most_of_one = len(self._members()), 0
+
+    def _count(self) -> None:
+        members = self._members()
+        self.fewest = min(self.fewest, len(members))
+        self.most_of_one = max([self.most_of_one, *members.values()])
+        self._counting = self.world.loop.call_later(0.1, self._count)
+
+    def _members(self) -> Counter[str]:
+        engines = [host.engine for host in self.world.hosts.values()]
+        return Counter(each.known[task_id].name for each in engines for task_id in each.running_task_ids())
+
+
+@asynccontextmanager
+async def operating(directory: Path, seed: int = 0, **options: Any) -> AsyncIterator[MemberOperator]:
+    """A formed swarm; `options` are those of `ClusterWorld`."""
+    options = {"managers": 1, "workers": 3, "heartbeat_seconds": 0.5, "election_seconds": 1.5, **options}
+    world = ClusterWorld(seed, new_engine=MemberEngine, **options)
+    with exceptions_are_violations(world):
+        operator = MemberOperator(world, directory, random.Random(seed))
+        try:
+            await world.form()
+            await asyncio.sleep(1.0)
+            yield operator
+        finally:
+            operator.close()

@@ -1,0 +1,1 @@
+"""Whole clusters whose nodes, engines, disks and links fail."""

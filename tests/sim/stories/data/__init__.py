@@ -1,0 +1,1 @@
+"""Volumes and paths: what would lose their data, and how they move."""

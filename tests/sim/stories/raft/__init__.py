@@ -1,0 +1,1 @@
+"""Elections, the log and changes of membership."""

@@ -1,0 +1,1 @@
+"""Rollouts, budgets, rebalancing, followed images and the certificates of routes."""
