@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterator
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.cli.client import Client
-from swarmlet.cli.migration.plan import Plan
+from swarmlet.cli.migration.plan import MigrationPlan
 from swarmlet.rules.constraints import parse_constraints
 from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import expected_node_id
 
 
-def conflicts(client: Client, plan: Plan, joined: Collection[str]) -> list[str]:
+def conflicts(client: Client, plan: MigrationPlan, joined: Collection[str]) -> list[str]:
     """Returns why the move must not go on. The first kind wins: the advice of a later one would be wrong."""
     return (
         [*_in_both_swarms(client, plan)]
@@ -22,7 +22,7 @@ def conflicts(client: Client, plan: Plan, joined: Collection[str]) -> list[str]:
     )
 
 
-def _in_both_swarms(client: Client, plan: Plan) -> Iterator[str]:
+def _in_both_swarms(client: Client, plan: MigrationPlan) -> Iterator[str]:
     hostnames = {node.id: node.description.hostname for node in client.find(pb.Node)}
     started = [t for t in client.find(pb.Task) if t.HasField("running_since") or is_running(t)]
     for service in client.find(pb.Service):
@@ -36,7 +36,7 @@ def _in_both_swarms(client: Client, plan: Plan) -> Iterator[str]:
             )
 
 
-def _other_copies(client: Client, plan: Plan, joined: Collection[str]) -> Iterator[str]:
+def _other_copies(client: Client, plan: MigrationPlan, joined: Collection[str]) -> Iterator[str]:
     claims = (copy.claim.spec for copy in client.find(pb.Volume) if copy.HasField("claim"))
     moved = {(c.name, c.replica): c.hostname for c in claims if c.node_id != expected_node_id(c.hostname)}
     for key, hostname in sorted(plan.claims.items()):
@@ -47,7 +47,7 @@ def _other_copies(client: Client, plan: Plan, joined: Collection[str]) -> Iterat
             )
 
 
-def _changed_in_docker(client: Client, plan: Plan) -> Iterator[str]:
+def _changed_in_docker(client: Client, plan: MigrationPlan) -> Iterator[str]:
     imported = {service.spec.name: service.spec.task_template for service in client.find(pb.Service)}
     for spec in (spec for spec in plan.specs.services if spec.name in plan.running & imported.keys()):
         here = imported[spec.name]

@@ -17,7 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.migration.engine import Engine, EngineError, Json
-from swarmlet.cli.migration.plan import Plan, role_constraints
+from swarmlet.cli.migration.plan import MigrationPlan, role_constraints
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, stop_service, stopped_state
 from swarmlet.cli.provision.host import Refused
 from swarmlet.cli.provision.waiting import wait_until
@@ -46,7 +46,7 @@ def check_quorum(nodes: Iterable[Json], node_id: str) -> None:
         )
 
 
-def is_last(swarm: DockerSwarm, plan: Plan, node: Json, joined: Collection[str]) -> bool:
+def is_last(swarm: DockerSwarm, plan: MigrationPlan, node: Json, joined: Collection[str]) -> bool:
     """Returns whether the node is Docker's only manager. Raises Refused if other hosts still need it."""
     if any(each["ID"] != node["ID"] and each.get("ManagerStatus") for each in swarm.nodes):
         return False
@@ -77,7 +77,9 @@ def check_containers(engine: Engine) -> None:
             )
 
 
-def check_role(swarm: DockerSwarm, plan: Plan, node: Json, role: str, joined: Iterable[pb.Node]) -> None:
+def check_role(
+    swarm: DockerSwarm, plan: MigrationPlan, node: Json, role: str, joined: Iterable[pb.Node]
+) -> None:
     """Raises Refused if with its new role the host could not run a service that needs it."""
     name, before = hostname_of(node), from_docker(pb.Node, node)
     after = from_docker(pb.Node, {**node, "Spec": {**node["Spec"], "Role": role or node["Spec"]["Role"]}})
@@ -121,7 +123,7 @@ def keep_unnamed_volumes(engine: Engine) -> None:
         engine.host.say(f"the files of {service} at {mount['Destination']} stay in volume {mount['Name']}")
 
 
-def drain(engine: Engine, manager: Engine, swarm: DockerSwarm, plan: Plan, node: Json) -> None:
+def drain(engine: Engine, manager: Engine, swarm: DockerSwarm, plan: MigrationPlan, node: Json) -> None:
     """Stops the services with data on the node, so that Docker starts them nowhere else, and drains it."""
     for service in swarm.services:
         name, slots = service["Spec"]["Name"], swarm.slots_of(service)

@@ -17,7 +17,7 @@ from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.conflicts import conflicts
 from swarmlet.cli.migration.engine import Engine
-from swarmlet.cli.migration.plan import Plan, make_plan, role_constraints
+from swarmlet.cli.migration.plan import MigrationPlan, make_plan, role_constraints
 from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, attached_containers, hostname_of, read_swarm
 from swarmlet.cli.requests import kind_of, warn
@@ -45,7 +45,7 @@ def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -
         click.echo(f'To move {", ".join(remaining)}, run "{command}" for each.')
 
 
-def apply_plan(client: Client, plan: Plan, *, with_registry_auth: bool) -> None:
+def apply_plan(client: Client, plan: MigrationPlan, *, with_registry_auth: bool) -> None:
     """Claims the volumes, and then creates the objects. Raises CliError."""
     update_waiting(client, plan)
     joined = joined_hosts(client)
@@ -96,7 +96,7 @@ def preview_import(manager: Engine) -> None:
         click.echo("Everything would carry over.")
 
 
-def update_waiting(client: Client, plan: Plan) -> None:
+def update_waiting(client: Client, plan: MigrationPlan) -> None:
     """Points claims and constraints at the hosts where Docker has the data now. Raises CliError."""
     joined = joined_hosts(client)
     claims = (copy.claim.spec for copy in client.find(pb.Volume) if copy.HasField("claim"))
@@ -183,7 +183,7 @@ def _hold(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
     constraints[:] = [*own, *(WAITS_FOR + hostname for hostname in sorted(hosts))]
 
 
-def _show_waiting(plan: Plan, joined: Collection[str]) -> None:
+def _show_waiting(plan: MigrationPlan, joined: Collection[str]) -> None:
     for name, hosts in sorted(plan.hosts.items()):
         if awaited := sorted(hosts.difference(joined)):
             click.echo(f"Service {name} has data, and starts after the move of {', '.join(awaited)}")

@@ -21,7 +21,7 @@ from swarmlet.cli.losses import ALLOW_FLAG, refuse_data_loss
 from swarmlet.cli.migration import departure, importer
 from swarmlet.cli.migration.conflicts import conflicts
 from swarmlet.cli.migration.engine import Engine, Json
-from swarmlet.cli.migration.plan import Plan, make_plan, unfinished_update
+from swarmlet.cli.migration.plan import MigrationPlan, make_plan, unfinished_update
 from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, hostname_of, is_manager, read_swarm
 from swarmlet.cli.options import GlobalOptions
@@ -262,7 +262,7 @@ class Move:
 
     def _check(
         self, client: Client | None, manager: Engine, swarm: DockerSwarm, info: Json
-    ) -> tuple[Plan, Record]:
+    ) -> tuple[MigrationPlan, Record]:
         """Raises CliError unless the host can leave now."""
         node = next((each for each in swarm.nodes if each["ID"] == info["Swarm"]["NodeID"]), None)
         if node is None:
@@ -334,7 +334,7 @@ class Move:
 
 
 def _check_imported(
-    client: Client, manager: Engine, swarm: DockerSwarm, plan: Plan, only: set[str] | None
+    client: Client, manager: Engine, swarm: DockerSwarm, plan: MigrationPlan, only: set[str] | None
 ) -> None:
     """Raises Refused for what the move would lose: the services of `only`, or else any object."""
     refused = {each.split()[1].rstrip(":") for each in plan.problems if each.startswith("service ")}

@@ -39,7 +39,7 @@ _UNFINISHED = {
 
 
 @dataclass
-class Plan:
+class MigrationPlan:
     specs: objects.Specs = field(default_factory=objects.Specs)
     hosts: dict[str, set[str]] = field(default_factory=dict)
     """By service, the hosts that have its data. It may start when all of them have joined."""
@@ -55,12 +55,12 @@ class Plan:
     """What cannot be imported until the user acts."""
 
 
-def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> Plan:
+def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPlan:
     """Plans the import of a Docker swarm into one with the `joined` nodes.
 
     Raises CliError and InvalidArgument for objects that cannot be read.
     """
-    plan = Plan()
+    plan = MigrationPlan()
     specs = plan.specs
     specs.networks = [objects.network_spec(each) for each in swarm.networks if objects.is_made_by_users(each)]
     specs.configs = [from_docker(pb.ConfigSpec, each["Spec"]) for each in swarm.configs]
@@ -210,7 +210,10 @@ def _is_on_host(mount: pb.Mount) -> bool:
 
 
 def _place_data(
-    plan: Plan, slots: Mapping[str, Mapping[int, str]], nodes: list[pb.Node], everywhere: list[pb.Node]
+    plan: MigrationPlan,
+    slots: Mapping[str, Mapping[int, str]],
+    nodes: list[pb.Node],
+    everywhere: list[pb.Node],
 ) -> None:
     """Fills in claims and held, for the services of `slots`. `everywhere` has the nodes of both swarms."""
     stateful = [spec for spec in plan.specs.services if spec.name in slots]
