@@ -24,7 +24,7 @@ _REASONS_MAX = 3
 
 
 @dataclass
-class Plan:
+class RestorePlan:
     snapshot: pb.BackupSnapshot
     """Without an id for a dump from a file."""
     node: pb.Node
@@ -61,7 +61,7 @@ class Plan:
 
 def plan_restore(
     view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, node: pb.Node | None, origin: str
-) -> Plan:
+) -> RestorePlan:
     """Plans to give a volume its own backup."""
     service = _maker(view, snapshot)
     keys = [key]
@@ -82,12 +82,14 @@ def plan_restore(
     is_claimed = claim_of(view, key) is not None or not is_per_node
     _check_node_is_known(key, node, is_claimed=is_claimed)
     policy = (service or pb.Service()).spec.backup
-    return Plan(snapshot, node or _choose_node(view, key), keys, service, is_claimed, policy, originals=keys)
+    return RestorePlan(
+        snapshot, node or _choose_node(view, key), keys, service, is_claimed, policy, originals=keys
+    )
 
 
 def plan_load(
     view: Tables, request: pb.LoadVolumeRequest, snapshot: pb.BackupSnapshot, node: pb.Node | None
-) -> Plan:
+) -> RestorePlan:
     """Plans to give a volume the backup of another, or a dump from a file. The original is never touched."""
     key = _target_key(view, request.name)
     maker = _maker(view, snapshot)
@@ -100,7 +102,9 @@ def plan_load(
         if request.database or request.restore_command:
             raise InvalidArgument("--database and --command are for dumps, and this is a backup of files")
         service = next(iter(writers), None)
-        return Plan(snapshot, node or _choose_node(view, key), [key], service, is_claimed, is_copy=True)
+        return RestorePlan(
+            snapshot, node or _choose_node(view, key), [key], service, is_claimed, is_copy=True
+        )
     # A dump is loaded by a database. That is the target's own service if it has one, and else the original's
     # program, started on the new volume.
     originals = written_keys(maker) if maker is not None else []
@@ -109,7 +113,7 @@ def plan_load(
         keys = _filled_together(view, service, key)
         policy = _loading_policy(request, service, maker)
         node = node or _choose_node(view, key, service)
-        return Plan(
+        return RestorePlan(
             snapshot, node, keys, service, is_claimed, policy, is_copy=True, originals=originals or keys
         )
     if maker is None or len(originals) != 1:
@@ -119,12 +123,12 @@ def plan_load(
     policy = _loading_policy(request, maker, None)
     # A new volume is best made where the original is, because that node has the image.
     node = node or _choose_node(view, key if copies_of(view, key.name) else originals[0], maker)
-    return Plan(
+    return RestorePlan(
         snapshot, node, [key], maker, is_claimed, policy, stands_for=originals[0].name, originals=originals
     )
 
 
-def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, own_id: str) -> Plan:
+def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, own_id: str) -> RestorePlan:
     """Plans to give a volume the data that an earlier restore has kept, or that an import has verified."""
     name = request.kept_name
     if request.HasField("at") or request.origin:
@@ -139,7 +143,9 @@ def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, 
         raise FailedPrecondition(
             f"volume {name} is claimed on {claims[0].spec.hostname}, for use by its own name"
         )
-    return Plan(pb.BackupSnapshot(), node, [key], None, claim_of(view, key) is not None, kept_name=name)
+    return RestorePlan(
+        pb.BackupSnapshot(), node, [key], None, claim_of(view, key) is not None, kept_name=name
+    )
 
 
 def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> list[pb.Node]:

@@ -23,7 +23,13 @@ from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.dump_loader import DumpLoader, Loaded
 from swarmlet.control.operations.dump_sources import DumpSource, SavedDump, UploadedDump
 from swarmlet.control.operations.restic import Restic
-from swarmlet.control.operations.restore_plans import Plan, candidates, plan_load, plan_restore, plan_return
+from swarmlet.control.operations.restore_plans import (
+    RestorePlan,
+    candidates,
+    plan_load,
+    plan_restore,
+    plan_return,
+)
 from swarmlet.control.operations.runs import Runs
 from swarmlet.control.operations.scratch_volumes import ScratchVolumes
 from swarmlet.control.operations.snapshots import choose_snapshot, choose_source, writers_of
@@ -146,7 +152,7 @@ class Restores:
         return await self.restic.snapshots("--host", require_cluster(self.store.view).id)
 
     async def _carry_out(
-        self, plan: Plan, upload: DumpSource | None = None
+        self, plan: RestorePlan, upload: DumpSource | None = None
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
         """Yields the plan once it is checked, and the result once the new data is in place.
 
@@ -180,7 +186,7 @@ class Restores:
         await self._await_database(plan, result)
         yield result
 
-    async def _undo_restore(self, plan: Plan) -> pb.RestoreVolumeResponse:
+    async def _undo_restore(self, plan: RestorePlan) -> pb.RestoreVolumeResponse:
         """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
         view = self.store.view
         (key,) = plan.keys
@@ -198,7 +204,7 @@ class Restores:
         await self._await_database(plan, result)
         return result
 
-    async def _put_in_place(self, plan: Plan, move_id: str) -> pb.RestoreVolumeResponse:
+    async def _put_in_place(self, plan: RestorePlan, move_id: str) -> pb.RestoreVolumeResponse:
         """Gives the volumes their new data. The former data is never deleted: it is kept as superseded."""
         users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
         if plan.is_claimed:
@@ -208,7 +214,7 @@ class Restores:
         service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
         return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
 
-    async def _await_database(self, plan: Plan, result: pb.RestoreVolumeResponse) -> None:
+    async def _await_database(self, plan: RestorePlan, result: pb.RestoreVolumeResponse) -> None:
         """Waits until a database that was started again answers, and notes in the result if it does not."""
         view = self.store.view
         if require_cluster(view).recovery.holds_tasks:
@@ -224,7 +230,7 @@ class Restores:
                 result.is_unanswered = True
                 result.warnings.append(f"the database of {service.spec.name} does not answer: {reason}")
 
-    async def _prepare(self, plan: Plan) -> None:
+    async def _prepare(self, plan: RestorePlan) -> None:
         """Checks all that can be known before the data is read."""
         view = self.store.view
         for key in plan.keys:
@@ -251,7 +257,7 @@ class Restores:
                 "Make room, or choose another node with --node"
             )
 
-    async def _check_files(self, plan: Plan) -> None:
+    async def _check_files(self, plan: RestorePlan) -> None:
         """Raises FailedPrecondition if a database's files would be replaced by files of another kind."""
         (key,) = plan.keys
         snapshot = plan.snapshot
@@ -270,7 +276,7 @@ class Restores:
                     f"{key.name}, but the backup of {snapshot.volume} has {contents}. Check both names"
                 )
 
-    async def _needed_bytes(self, plan: Plan) -> int:
+    async def _needed_bytes(self, plan: RestorePlan) -> int:
         """Returns the room that the filling needs, on a disk that it shares with services in use."""
         view = self.store.view
         size_bytes = plan.snapshot.size_bytes
@@ -289,7 +295,7 @@ class Restores:
         least_bytes = EMPTY_DATABASE_BYTES if plan.policy.database else 0
         return 2 * size_bytes + max(present_bytes, least_bytes) + SPARE_BYTES
 
-    async def _fill(self, plan: Plan, upload: DumpSource | None, unnamed: set[str]) -> Loaded:
+    async def _fill(self, plan: RestorePlan, upload: DumpSource | None, unnamed: set[str]) -> Loaded:
         """Adds to `unnamed` the volumes without a name that it makes on the way."""
         snapshot = plan.snapshot
         node_id = plan.node.id
@@ -325,7 +331,7 @@ class Restores:
         await self.restic.run(arguments, node_id=node_id, mounts=[mount])
         return Loaded()
 
-    async def _replace(self, plan: Plan, move_id: str) -> list[pb.Volume]:
+    async def _replace(self, plan: RestorePlan, move_id: str) -> list[pb.Volume]:
         """Moves the claims. Returns the volumes that keep the former data, as superseded."""
         view = self.store.view
         before = {key: claim_of(view, key) for key in plan.keys}
@@ -362,7 +368,7 @@ class Restores:
             kept += await self._kept(plan.node.id, move.kept_as, was_current=was_here)
         return kept
 
-    async def _install(self, plan: Plan) -> list[pb.Volume]:
+    async def _install(self, plan: RestorePlan) -> list[pb.Volume]:
         """Replaces volumes that one node has for itself, without a claim. Returns as `_replace` does."""
         view = self.store.view
         kept = []
@@ -382,7 +388,7 @@ class Restores:
         hostname = self.store.view.hostname(node_id)
         return [pb.Volume(name=name, hostname=hostname, is_current=was_current)] if exists else []
 
-    async def _clean_up(self, plan: Plan, *unnamed: str) -> None:
+    async def _clean_up(self, plan: RestorePlan, *unnamed: str) -> None:
         """Removes what is left of the new volumes, unless a move still needs them."""
         is_rehearsal = plan.suffix == SCRATCH_SUFFIX
         if is_rehearsal or not _are_moving(self.store.view, plan):
@@ -407,5 +413,5 @@ def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
             )
 
 
-def _are_moving(view: Tables, plan: Plan) -> bool:
+def _are_moving(view: Tables, plan: RestorePlan) -> bool:
     return any(is_moving(claim_of(view, key) or pb.VolumeClaim()) for key in plan.keys)
