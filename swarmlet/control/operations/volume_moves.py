@@ -47,7 +47,7 @@ class _Occupied(FailedPrecondition):
 
 
 @dataclass
-class _Plan:
+class _MovePlan:
     """What one request moves."""
 
     source: pb.Node
@@ -131,10 +131,10 @@ def _begun(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
 
 async def _plan(
     view: Tables, agents: AgentCaller, key: VolumeKey, target: pb.Node, *, takes_others: bool
-) -> _Plan:
+) -> _MovePlan:
     """Checks the move of the volume and its companions. Raises NotFound and FailedPrecondition."""
     check_not_moving(view, key.name)
-    plan = _Plan(_source(view, key), target)
+    plan = _MovePlan(_source(view, key), target)
     while unplanned := [k for k in plan.keys(view, key, takes_others=takes_others) if k not in plan.moves]:
         each = unplanned[0]
         try:
@@ -166,7 +166,7 @@ def _describe_copies(view: Tables, node: pb.Node, names: Sequence[str]) -> str:
     )
 
 
-def _warnings(view: Tables, plan: _Plan) -> list[str]:
+def _warnings(view: Tables, plan: _MovePlan) -> list[str]:
     """Returns what a user has to know before the move begins."""
     warnings = describe_move(view, plan.moves, plan.staying, plan.target)
     tasks = {slot_key(task): task for key in plan.moves for task in following_tasks(view, key)}
@@ -176,7 +176,7 @@ def _warnings(view: Tables, plan: _Plan) -> list[str]:
     return warnings
 
 
-def _begin(transaction: Transaction, key: VolumeKey, plan: _Plan, request: pb.MoveVolumeRequest) -> None:
+def _begin(transaction: Transaction, key: VolumeKey, plan: _MovePlan, request: pb.MoveVolumeRequest) -> None:
     # The state may have changed while the nodes were asked.
     view = transaction.view
     target = find_host(view, plan.target.id, own_id="")
@@ -364,7 +364,7 @@ def _source(view: Tables, key: VolumeKey) -> pb.Node:
     return node
 
 
-async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _Plan) -> pb.VolumeMove:
+async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _MovePlan) -> pb.VolumeMove:
     """Checks the move of one more volume against what the two nodes report, and returns its record."""
     source = plan.source
     target = plan.target
