@@ -50,7 +50,7 @@ _FORWARDING_SETTING: Final = "net.ipv4.ip_forward = 1\n"
 
 
 @dataclass
-class Plan:
+class InstallPlan:
     steps: list[Step] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -66,11 +66,11 @@ def plan_install(
     as_docker: bool,
     kernel_settings: bool,
     force: bool,
-) -> Plan:
+) -> InstallPlan:
     """Plans the installation. `manual` has the files below `SHARE`. Raises FailedPrecondition or OSError."""
     manager = service_manager()
     has_moved = manager.has_moved_engine()
-    plan = Plan(warnings=[*checks.check_python(program), *checks.check_kernel()])
+    plan = InstallPlan(warnings=[*checks.check_python(program), *checks.check_kernel()])
     # After an interrupted move the engine may be stopped, or at either socket.
     is_resumed = manager.is_as_docker() and not has_moved
     moved_url = f"unix://{MOVED_ENGINE_SOCKET}" if has_moved else ""
@@ -114,9 +114,9 @@ def plan_install(
     return plan
 
 
-def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool) -> Plan:
+def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool) -> InstallPlan:
     """Plans the removal. Raises FailedPrecondition or OSError."""
-    manager, plan = service_manager(), Plan()
+    manager, plan = service_manager(), InstallPlan()
     if _is_in_swarm(flags) and not force:
         raise FailedPrecondition(
             'this node is part of a swarm: run "swarmlet swarm leave" first. With --force it keeps its '

@@ -22,7 +22,7 @@ from swarmlet.cli.requests import warn
 
 if TYPE_CHECKING:
     from swarmlet.install.host import DaemonFlags
-    from swarmlet.install.plan import Plan
+    from swarmlet.install.plan import InstallPlan
 
 _dry_run_flag = BoolFlag.option("--dry-run", help="Show what would be done, and change nothing")
 
@@ -47,7 +47,7 @@ def install(as_docker: bool, dry_run: bool, force: bool, no_kernel_settings: boo
     from swarmlet.cli.commands.manpages import manual_files
     from swarmlet.install.plan import plan_install
 
-    def plan() -> Plan:
+    def plan() -> InstallPlan:
         flags = _daemon_flags()
         return plan_install(
             flags,
@@ -78,7 +78,7 @@ def uninstall(dry_run: bool, force: bool) -> None:
     _execute(lambda: plan_uninstall(_daemon_flags(), manual=manual_files(), force=force), dry_run=dry_run)
 
 
-def _execute(make_plan: Callable[[], Plan], *, dry_run: bool) -> None:
+def _execute(make_plan: Callable[[], InstallPlan], *, dry_run: bool) -> None:
     if os.geteuid() != 0 and not dry_run:
         raise CliError("this command changes the host: run it as root")
     try:
