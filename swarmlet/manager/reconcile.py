@@ -58,7 +58,7 @@ def edit(change: Callable[Concatenate[Transaction, P], None]) -> Callable[P, Edi
 
 
 @dataclass
-class Plan:
+class ReconcilePlan:
     edits: list[Edit] = field(default_factory=list)
     gradual: Iterable[Edit | None] = ()
     """Edits that take long to find, one after the other; None: a step that found none.
@@ -88,7 +88,7 @@ class Controller(Protocol):
         In large clusters the state may move on between two keys.
         """
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         """Returns what to change for `key`. No I/O, no clock, no randomness."""
 
 
@@ -112,12 +112,12 @@ class ClusterController:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return ["cluster"]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         cluster = view.cluster()
         due = self.due(cluster, view, now) if cluster is not None else None
         if isinstance(due, datetime):
-            return Plan(requeue=due)
-        return Plan([partial(self._take, now)] if due is not None else [])
+            return ReconcilePlan(requeue=due)
+        return ReconcilePlan([partial(self._take, now)] if due is not None else [])
 
     def _take(self, now: datetime, tx: Transaction) -> None:
         """Takes the step that is due by then: a node may have joined since it was planned."""

@@ -31,7 +31,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
     was_assigned,
 )
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
 from swarmlet.rules.backups.jobs import stopped_until
@@ -68,8 +68,8 @@ class ReturningTasks:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return list(view.tasks.index_keys("may_return"))
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
-        plan = Plan()
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        plan = ReconcilePlan()
         match key:
             case ("node", str(node_id)):
                 plan.others.extend(t.service_id for t in view.tasks.find("node", node_id) if t.may_return)
@@ -88,7 +88,7 @@ def _stand_in_progress(task: pb.Task) -> object:
     return _may_have_run(task), is_running(task), has_completed(task)
 
 
-def _plan_service(s: PlanContext, plan: Plan) -> Iterator[Edit | None]:
+def _plan_service(s: PlanContext, plan: ReconcilePlan) -> Iterator[Edit | None]:
     for task in sorted(s.view.tasks.find("may_return", s.service.id), key=age_order):
         match _judge(s, task, plan):
             case _Verdict.REINSTATE:
@@ -99,7 +99,7 @@ def _plan_service(s: PlanContext, plan: Plan) -> Iterator[Edit | None]:
                 yield None
 
 
-def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
+def _judge(s: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
     """Decides about one task that may return.
 
     It is given up as soon as it is certain that it cannot return, even while its node is still down. It is
@@ -128,7 +128,7 @@ def _judge(s: PlanContext, task: pb.Task, plan: Plan) -> _Verdict:
     return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
 
 
-def _is_reported_anew(task: pb.Task, node: pb.Node, now: datetime, plan: Plan) -> bool:
+def _is_reported_anew(task: pb.Task, node: pb.Node, now: datetime, plan: ReconcilePlan) -> bool:
     """Whether the task's stored state is from after its node's return."""
     if node.status.HasField("returned_at"):
         return task.status.checked_after == node.status.returned_at
@@ -150,7 +150,7 @@ def _may_have_run(task: pb.Task) -> bool:
 
 
 def _is_superseded(
-    s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task], plan: Plan
+    s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task], plan: ReconcilePlan
 ) -> bool:
     """Whether another task has taken the place for good, whenever the node comes back."""
     if task.HasField("job_iteration"):
@@ -225,7 +225,7 @@ def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
     task = tx.get(pb.Task, planned.id)
     if task is None or not task.may_return or tx.get(pb.Service, task.service_id) != s.service:
         return
-    if _judge(s, task, Plan()) is not _Verdict.REINSTATE:
+    if _judge(s, task, ReconcilePlan()) is not _Verdict.REINSTATE:
         return
     # Writing the stand-ins also conflicts with an orchestrator that lets one start at this moment.
     for stored in tx.view.tasks.find("slot", slot_key(task)):

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.control.resources.services import with_spec
-from swarmlet.manager.reconcile import Key, Plan
+from swarmlet.manager.reconcile import Key, ReconcilePlan
 from swarmlet.rules.routes import router
 from swarmlet.rules.routes.proxies import proxy_arguments
 from swarmlet.rules.routes.traffic import traffic_arguments
@@ -49,10 +49,10 @@ class RouterController:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [_KEY]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         current = router_service(view)
         is_due = _desired_spec(view) != (None if current is None else current.spec)
-        return Plan([_reconcile] if is_due else [])
+        return ReconcilePlan([_reconcile] if is_due else [])
 
 
 def _reconcile(tx: Transaction) -> None:

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, kind_of
@@ -35,13 +35,13 @@ class SecretGarbageCollector:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return ["all"]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         match key:
             case "all":
-                return Plan(gradual=_sweep(view))
+                return ReconcilePlan(gradual=_sweep(view))
             case (str(word), str(object_id)) if _unused(view, word, object_id) is not None:
-                return Plan([_forget(word, object_id)])
-        return Plan()
+                return ReconcilePlan([_forget(word, object_id)])
+        return ReconcilePlan()
 
 
 def _may_drop_revisions(old: object, new: object) -> bool:

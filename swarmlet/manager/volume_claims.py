@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
 from swarmlet.manager.orchestrator.tasks import age_order, stop
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.storage import claimable_names, is_shared
 from swarmlet.rules.volumes import VolumeKey, is_moving, is_path, local_mounts
@@ -70,29 +70,35 @@ class VolumeClaims:
         pinned = [("service", s.id) for s in view.services if s.spec.task_template.placement.pin_volumes]
         return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume"), *pinned]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         if view.feature_level < VOLUME_CLAIMS_LEVEL:
-            return Plan()
+            return ReconcilePlan()
         match key:
             case str(name):
                 claims = view.volume_claims.find("name", name)
                 reconciled = filter(None, (_reconcile_claim(view, c) for c in claims))
                 uses = [*_new_uses(view, name), *_ended_uses(view, name, now)]
                 if is_path(name):
-                    return Plan([*reconciled, *_path_adoptions(view, name), *uses])
-                return Plan([*reconciled, *_adoptions(view, name), *_gather_folder(view, name, now), *uses])
+                    return ReconcilePlan([*reconciled, *_path_adoptions(view, name), *uses])
+                return ReconcilePlan(
+                    [*reconciled, *_adoptions(view, name), *_gather_folder(view, name, now), *uses]
+                )
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
                 slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
                 names = [name for task in tasks for name in claimable_names(task)]
-                return Plan(others=[*names, *(("slot", slot) for slot in slots)])
+                return ReconcilePlan(others=[*names, *(("slot", slot) for slot in slots)])
             case ("slot", slot):
                 tasks = view.tasks.find("slot", slot)
-                return Plan([_adopt_unnamed(t.id) for t in tasks if unadopted(t) and keeps_unnamed(view, t)])
+                return ReconcilePlan(
+                    [_adopt_unnamed(t.id) for t in tasks if unadopted(t) and keeps_unnamed(view, t)]
+                )
             case ("node", node_id):
-                return Plan(others=[claim.spec.name for claim in view.volume_claims.find("node", node_id)])
+                return ReconcilePlan(
+                    others=[claim.spec.name for claim in view.volume_claims.find("node", node_id)]
+                )
             case _:
-                return Plan(others=list(self.all_keys(view)))
+                return ReconcilePlan(others=list(self.all_keys(view)))
 
 
 def _adoptions(view: Tables, name: str) -> Iterator[Edit]:

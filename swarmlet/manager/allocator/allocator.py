@@ -30,7 +30,7 @@ from swarmlet.manager.allocator.requirements import (
     take_virtual_ips,
 )
 from swarmlet.manager.allocator.subnets import allocated_network
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import Change
@@ -92,33 +92,37 @@ class Allocator:
             if view.networks.get(network_id) is None:
                 yield "shares", network_id
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         match key:
             case ("service", str(service_id)):
-                return Plan(_plan_service(view, service_id, now))
+                return ReconcilePlan(_plan_service(view, service_id, now))
             case ("network", str(network_id)):
                 return _plan_network(view, network_id)
             case ("node", str(node_id)):
                 edits = list(_plan_node(view, node_id))
-                return Plan(edits, requeue=now + REQUEUE_NODE if edits else None)
+                return ReconcilePlan(edits, requeue=now + REQUEUE_NODE if edits else None)
             case ("shares", str(network_id)):
-                return Plan(_plan_address_blocks(view, network_id))
+                return ReconcilePlan(_plan_address_blocks(view, network_id))
             case ("leases", str(node_id)):
-                return Plan(leases.plan_leases(view, node_id))
+                return ReconcilePlan(leases.plan_leases(view, node_id))
             case ("recalls", _):
-                return Plan(others=[("leases", node.id) for node in view.nodes.find("awaits_lease", True)])
+                return ReconcilePlan(
+                    others=[("leases", node.id) for node in view.nodes.find("awaits_lease", True)]
+                )
             case ("users", str(network_id)):
-                return Plan(others=list(_users(view, network_id)))
+                return ReconcilePlan(others=list(_users(view, network_id)))
             case ("room", str(network_id)):
-                return Plan(others=list(_waiting_for(view, network_id)))
+                return ReconcilePlan(others=list(_waiting_for(view, network_id)))
             case ("down", str(node_id)):
                 held = (a for task in view.tasks.find("node", node_id) for a in task.networks_attachments)
-                return Plan(others=list(dict.fromkeys(("room", each.network.id) for each in held)))
+                return ReconcilePlan(others=list(dict.fromkeys(("room", each.network.id) for each in held)))
             case ("ports", _):
-                return Plan(others=[("service", s.id) for s in view.services if not has_ports(s)])
+                return ReconcilePlan(others=[("service", s.id) for s in view.services if not has_ports(s)])
             case ("subnets", _):
-                return Plan(others=[("network", n.id) for n in view.networks if not networks.is_allocated(n)])
-        return Plan(_plan_predefined(view))
+                return ReconcilePlan(
+                    others=[("network", n.id) for n in view.networks if not networks.is_allocated(n)]
+                )
+        return ReconcilePlan(_plan_predefined(view))
 
 
 # ---- what a change affects
@@ -229,16 +233,16 @@ def _plan_failure(
     return reclaimed or [_explain(task.id, error) for task in waiting if task.status.err != error]
 
 
-def _plan_network(view: Tables, network_id: str) -> Plan:
+def _plan_network(view: Tables, network_id: str) -> ReconcilePlan:
     network = view.networks.get(network_id)
     if network is None or networks.is_allocated(network):
-        return Plan()
+        return ReconcilePlan()
     try:
         allocated_network(network, [n for n in view.networks if n.id != network_id], view.cluster())
     except AllocationError:
         # Its users are planned, so that the tasks that wait for it say why.
-        return Plan(others=[("users", network_id)])
-    return Plan([_allocate_network(network_id)])
+        return ReconcilePlan(others=[("users", network_id)])
+    return ReconcilePlan([_allocate_network(network_id)])
 
 
 def _users(view: Tables, network_id: str) -> Iterator[Key]:

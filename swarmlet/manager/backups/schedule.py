@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from swarmlet.api import pb
 from swarmlet.api.jobs import next_run
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
-from swarmlet.manager.reconcile import Key, Plan, edit
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.rules.backups.jobs import CLUSTER_JOBS, REHEARSAL, BackupJob, backup_jobs
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
@@ -38,23 +38,25 @@ class BackupSchedules:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [_CLUSTER, *(service.id for service in view.services if service.HasField("backup_status"))]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         if key == _CLUSTER:
             cluster = view.cluster() or pb.Cluster()
             if cluster.HasField("backups") and not cluster.spec.backup.repository:
-                return Plan([_forget_cluster_jobs])
-            return Plan(others=[job.key for job in backup_jobs(cluster, view.services)])
+                return ReconcilePlan([_forget_cluster_jobs])
+            return ReconcilePlan(others=[job.key for job in backup_jobs(cluster, view.services)])
         job = job_of(view, str(key))
         if job is None:
             service = view.services.get(str(key))
-            return Plan([_forget(service.id)] if service and service.HasField("backup_status") else [])
+            return ReconcilePlan(
+                [_forget(service.id)] if service and service.HasField("backup_status") else []
+            )
         if job.status.repository not in ("", repository_of(view).repository):
-            return Plan([_forget_outcome(job.key, job.status.repository)])
+            return ReconcilePlan([_forget_outcome(job.key, job.status.repository)])
         if are_paused(view) or not job.schedule.cron:
-            return Plan()
+            return ReconcilePlan()
         if _advanced(job, now) != job.status:
-            return Plan([_advance(job.key, now)])
-        return Plan(requeue=job.status.next_run.ToDatetime(UTC))
+            return ReconcilePlan([_advance(job.key, now)])
+        return ReconcilePlan(requeue=job.status.next_run.ToDatetime(UTC))
 
 
 def _advanced(job: BackupJob, now: datetime) -> pb.BackupStatus:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTES_LEVEL
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.routes.spec import wildcard_of
 from swarmlet.store.certificates import certificate_for, coverage_of, forget_attempt
 from swarmlet.store.routes import changes_routes, routed_hosts
@@ -72,13 +72,13 @@ class CertificateLifecycle:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return ["all"]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
-        plan = Plan()
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        plan = ReconcilePlan()
         if view.feature_level >= ROUTES_LEVEL:
             plan.gradual = self._edits(view, now, plan)
         return plan
 
-    def _edits(self, view: Tables, now: datetime, plan: Plan) -> Iterator[Edit | None]:
+    def _edits(self, view: Tables, now: datetime, plan: ReconcilePlan) -> Iterator[Edit | None]:
         settings = acme_settings(view, self._default_directory)
         used: set[str] = set()
         hosts = dict.fromkeys(routed_hosts(view))

@@ -14,7 +14,7 @@ from math import ceil
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
-from swarmlet.manager.reconcile import Key, Plan, edit
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.manager.usage import UsageCache, interval_of
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.store.store import Transaction
@@ -44,11 +44,11 @@ class Autoscaler:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [service.id for service in view.services.find("autoscaled", True)]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         service = view.services.get(str(key))
         if service is None or not _is_autoscaled(service):
             self._right.pop(str(key), None)
-            return Plan()
+            return ReconcilePlan()
         replicas = service.spec.mode.replicated.replicas
         bounds = service.spec.mode.replicated.autoscale
         interval = interval_of(bounds)
@@ -56,7 +56,7 @@ class Autoscaler:
         is_rested = is_over(time_of(service.autoscale_status.scaled_at) + interval, interval, now)
         shares = self._shares(view, service, now) if is_rested else []
         desired = self._wanted(service, shares, now) if is_rested else replicas
-        plan = Plan(requeue=now + interval)
+        plan = ReconcilePlan(requeue=now + interval)
         bounded = min(max(desired, bounds.min), bounds.max)
         if bounded > replicas and (refused := spec_refusal(view.cluster(), service.spec)):
             reason = f"needs more replicas, but {refused}"

@@ -20,7 +20,7 @@ from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.taskstate import is_desired, is_running, is_terminal
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, is_over, time_of
-from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.budget import budget_group
 from swarmlet.rules.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
@@ -76,7 +76,7 @@ class Budget:
         )
         return not is_room_short or self.allows(task)
 
-    def report(self, plan: Plan) -> None:
+    def report(self, plan: ReconcilePlan) -> None:
         """Stores in the service what it waits for. Call it after all of its slots were planned."""
         if self._is_asked:
             # Also if the stop was allowed: `spend` may still refuse it.

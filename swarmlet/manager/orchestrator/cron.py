@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import begin_run, next_run, note_skipped
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, time_of, unchanged_service
-from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 
@@ -21,7 +21,7 @@ LATE_MAX = timedelta(minutes=1)
 RUNS_AT_ONCE_MAX = 100
 
 
-def plan_schedule(s: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: Plan) -> None:
+def plan_schedule(s: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: ReconcilePlan) -> None:
     """Adds to `plan` the beginning of a run that is due, or when to look again."""
     status = s.service.job_status
     if not status.HasField("next_run"):

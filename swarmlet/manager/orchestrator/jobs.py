@@ -23,7 +23,7 @@ from swarmlet.manager.orchestrator.restart import may_follow
 from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, ServiceController, remove_all
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
-from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.store.store import Transaction
@@ -46,7 +46,7 @@ class _Run:
         return key not in self.done and key not in self.at_work and key not in self.given_up
 
 
-def _plan_job(s: PlanContext, plan: Plan) -> Iterator[None]:
+def _plan_job(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     runs = {iteration: _Run(iteration) for iteration in runs_of(s.service.job_status)}
     past: list[pb.Task] = []
     stopping: set[SlotKey] = set()
@@ -84,7 +84,7 @@ def _plan_job(s: PlanContext, plan: Plan) -> Iterator[None]:
         plan_schedule(s, schedule, is_running=bool(unfinished), plan=plan)
 
 
-def _plan_slot(s: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], plan: Plan) -> None:
+def _plan_slot(s: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], plan: ReconcilePlan) -> None:
     if key in run.done:
         # These were created while the node of the task that has completed was lost.
         plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
@@ -114,7 +114,7 @@ def _plan_slot(s: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], pl
 
 
 def _fill_slots(
-    s: PlanContext, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: Plan
+    s: PlanContext, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: ReconcilePlan
 ) -> Generator[None, None, bool]:
     """Fills open slots of the run, as many as may be at work. Returns whether the run is still to end."""
     slots: Iterable[SlotKey]
@@ -147,7 +147,7 @@ def _fit_nodes(s: PlanContext) -> list[SlotKey]:
     return [(s.service.id, 0, node.id) for node in fit]
 
 
-def _forget_slots(s: PlanContext, past: list[pb.Task], plan: Plan) -> None:
+def _forget_slots(s: PlanContext, past: list[pb.Task], plan: ReconcilePlan) -> None:
     """Removes the history of slots that no run will have again, as after scaling down."""
     if s.is_global:
         remove_all(s, (t for t in past if s.view.nodes.get(t.node_id) is None), plan)
@@ -169,7 +169,7 @@ def _forget_runs(tx: Transaction, s: PlanContext, ended: set[int]) -> None:
             changed.job_status.earlier_iterations[:] = left
 
 
-def _plan_node(view: Tables, node_id: str, _now: datetime, plan: Plan) -> None:
+def _plan_node(view: Tables, node_id: str, _now: datetime, plan: ReconcilePlan) -> None:
     """Queues the jobs with a task on the node that has not ended, and all that run on every node."""
     there = {t.service_id for t in view.tasks.find("node", node_id) if not is_terminal(t.status.state)}
     jobs = (service for service in view.services if is_job(service.spec.mode))

@@ -19,7 +19,7 @@ from swarmlet.manager.orchestrator.gate import pass_pre_start
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.rollout import NO_NODE_MAX, roll_back
 from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
-from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.rules.revision import IN_PROGRESS
@@ -30,7 +30,7 @@ from swarmlet.store.transaction import Transaction
 from swarmlet.util.quantities import format_duration
 
 
-def plan_pre_start(s: PlanContext, plan: Plan) -> None:
+def plan_pre_start(s: PlanContext, plan: ReconcilePlan) -> None:
     """Plans the service's next `pre_start` step.
 
     Also stops the tasks of steps that are no longer wanted, as after a rollback.
@@ -56,7 +56,7 @@ def _step_tasks(view: Tables, service_id: str) -> list[pb.Task]:
     return [task for task in view.tasks.find("one_off", service_id) if task.one_off == pb.ONE_OFF_PRE_START]
 
 
-def _watch(s: PlanContext, task: pb.Task | None, plan: Plan) -> None:
+def _watch(s: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> None:
     if task is None:
         plan.edits.append(_fail(s, "its task is gone"))
         return
@@ -82,14 +82,14 @@ def _watch(s: PlanContext, task: pb.Task | None, plan: Plan) -> None:
         plan.edits.append(stop(task.id, s.now))
 
 
-def _has_passed(s: PlanContext, since: datetime, duration: timedelta, plan: Plan) -> bool:
+def _has_passed(s: PlanContext, since: datetime, duration: timedelta, plan: ReconcilePlan) -> bool:
     if is_over(since + duration, duration, s.now):
         return True
     plan.requeue_at(since + duration)
     return False
 
 
-def _is_down_past_grace(s: PlanContext, node_id: str, plan: Plan) -> bool:
+def _is_down_past_grace(s: PlanContext, node_id: str, plan: ReconcilePlan) -> bool:
     """Whether the node has been Down for NO_NODE_MAX.
 
     A daemon that is back sooner reports how the task has ended. The task of a removed node is orphaned.

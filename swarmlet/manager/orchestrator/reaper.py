@@ -19,7 +19,7 @@ from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, needs_no_service
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import Change
@@ -60,29 +60,29 @@ class Reaper:
         yield from view.tasks.index_keys("slot")
         yield from (("node", i) for i in view.tasks.index_keys("node") if _is_lost(view.nodes.get(i)))
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         match key:
             case ("service", ""):
-                return Plan(gradual=_plan_slots(view, view.tasks.index_keys("slot"), now))
+                return ReconcilePlan(gradual=_plan_slots(view, view.tasks.index_keys("slot"), now))
             case ("service", str(service_id)):
                 slots = dict.fromkeys(map(slot_key, view.tasks_of(service_id)))
-                return Plan(gradual=_plan_slots(view, slots, now))
+                return ReconcilePlan(gradual=_plan_slots(view, slots, now))
             case ("node", str(node_id)):
                 return self._plan_node(view, node_id, now)
-        return Plan(_plan_slot(view, view.tasks.find("slot", key), now))
+        return ReconcilePlan(_plan_slot(view, view.tasks.find("slot", key), now))
 
-    def _plan_node(self, view: Tables, node_id: str, now: datetime) -> Plan:
+    def _plan_node(self, view: Tables, node_id: str, now: datetime) -> ReconcilePlan:
         node = view.nodes.get(node_id)
         if node is None or not _is_lost(node):
             self._down_since.pop(node_id, None)
         else:
             until = self._down_since.setdefault(node_id, now) + ORPHANED_AFTER
             if now < until:
-                return Plan(requeue=until)
+                return ReconcilePlan(requeue=until)
         tasks = view.tasks.find("node", node_id) if _is_lost(node) else []
         # A task that nothing has replaced waits for its node however long that takes.
         lost = (task for task in tasks if node is None or not task.may_return)
-        return Plan([_orphan(task.id, now) for task in lost if not is_terminal(task.status.state)])
+        return ReconcilePlan([_orphan(task.id, now) for task in lost if not is_terminal(task.status.state)])
 
 
 def _is_lost(node: object) -> bool:

@@ -23,7 +23,7 @@ from swarmlet.manager.orchestrator.tasks import (
     is_over,
     time_of,
 )
-from swarmlet.manager.reconcile import Plan
+from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.project_files import folder_names
 from swarmlet.store.tables import data_of
@@ -62,7 +62,7 @@ def _has_taken_over(s: PlanContext, task: pb.Task) -> bool:
     )
 
 
-def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bool:
+def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
     """Whether the old task of a pair stays for now."""
     if restart.is_finally_complete(new):
         return False
@@ -94,7 +94,7 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: Plan) -> bo
     return False
 
 
-def _may_leave_later(s: PlanContext, new: pb.Task, plan: Plan) -> bool:
+def _may_leave_later(s: PlanContext, new: pb.Task, plan: ReconcilePlan) -> bool:
     until = time_of(new.created_at) + LEAVE_WAIT_MAX
     plan.requeue_at(until)
     # A drained node is emptied even if no other node can run its tasks.

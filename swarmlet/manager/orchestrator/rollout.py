@@ -43,7 +43,7 @@ from swarmlet.manager.orchestrator.tasks import (
     unchanged_service,
     was_assigned,
 )
-from swarmlet.manager.reconcile import Edit, Plan, edit
+from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.rules.revision import IN_PROGRESS
@@ -93,7 +93,7 @@ class _Slot:
     """Whether none of its new tasks has run or ended since the update was resumed, but some had before."""
 
 
-def plan_rollout(s: PlanContext, slots: Iterable[SlotTasks], plan: Plan) -> Iterator[None]:
+def plan_rollout(s: PlanContext, slots: Iterable[SlotTasks], plan: ReconcilePlan) -> Iterator[None]:
     """Adds to `plan` the next steps of the service's update, and its beginning and end.
 
     Looks at one slot in each step.
@@ -124,7 +124,7 @@ def plan_rollout(s: PlanContext, slots: Iterable[SlotTasks], plan: Plan) -> Iter
 # ---- canaries
 
 
-def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> None:
     """Keeps as many slots on the new revision as there are to be canaries, and holds once these run."""
     canaries = [slot for slot in judged if slot.progress in (Progress.CHANGING, Progress.DONE)]
     others = [slot for slot in judged if slot.progress in (Progress.OUTDATED, Progress.IDLE)]
@@ -166,7 +166,7 @@ def _candidates(s: PlanContext, outdated: list[_Slot]) -> list[_Slot]:
     )
 
 
-def _hold(s: PlanContext, canaries: int, slots: int, plan: Plan) -> None:
+def _hold(s: PlanContext, canaries: int, slots: int, plan: ReconcilePlan) -> None:
     status, since = s.service.update_status, time_of(s.service.gate.held_at)
     # After a clock was set back the wait begins again: it must not end early.
     if status.state != pb.UPDATE_STATE_HELD or since > s.now + CLOCK_SLACK:
@@ -295,7 +295,7 @@ def _no_node_until(s: PlanContext, task: pb.Task) -> datetime:
 # ---- steps
 
 
-def _advance(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+def _advance(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> None:
     config = s.update_config
     delay = nanoseconds(config.delay_ns)
     busy = 0
@@ -335,7 +335,7 @@ def _replace(s: PlanContext, slot: _Slot) -> Edit:
     return replace(s, slot.old, is_canary=s.is_held_back, stop_old=False, waits_for=waits_for)
 
 
-def _is_monitor_over(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
+def _is_monitor_over(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> bool:
     """Whether the monitor time of all new tasks is over."""
     if again := [slot.old for slot in judged if slot.is_tried_again]:
         for task in filter(_waits_for_node, again):
@@ -349,7 +349,7 @@ def _is_monitor_over(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
     return True
 
 
-def _finish(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
+def _finish(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> None:
     if not _is_monitor_over(s, judged, plan):
         return
     if s.service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
@@ -358,7 +358,7 @@ def _finish(s: PlanContext, judged: list[_Slot], plan: Plan) -> None:
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_COMPLETED, "update completed"))
 
 
-def _stop_on_failure(s: PlanContext, judged: list[_Slot], plan: Plan) -> bool:
+def _stop_on_failure(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> bool:
     """Pauses or rolls back the update if too many tasks have failed. Returns whether that is so."""
     config = s.update_config
     if config.failure_action == pb.FAILURE_ACTION_CONTINUE:

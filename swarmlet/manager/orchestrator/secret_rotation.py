@@ -14,12 +14,12 @@ from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.slot import replace, stable_for
 from swarmlet.manager.orchestrator.tasks import ended_by_itself, is_over, time_of, unchanged_service
-from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.revision import revision_digest
 from swarmlet.store.transaction import Transaction
 
 
-def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: Plan) -> pb.Task | None:
+def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> pb.Task | None:
     """Plans the `slots` that are no canaries. Returns a task that has failed with the new data, if any."""
     if _has_old_secret(s, s.service.gate.stable):
         plan.edits.append(_rotate_stable(s))

@@ -21,7 +21,7 @@ from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
-from swarmlet.manager.reconcile import Key, Plan
+from swarmlet.manager.reconcile import Key, ReconcilePlan
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import is_held_back, is_unseen
@@ -45,9 +45,9 @@ class ServiceController:
     modes: Collection[str]
     is_own: Callable[[pb.Task], bool]
     """Whether a task belongs to a service of these modes."""
-    plan_service: Callable[[PlanContext, Plan], Iterator[None]]
+    plan_service: Callable[[PlanContext, ReconcilePlan], Iterator[None]]
     """Adds to the plan in steps. All slots are judged by their tasks at the beginning."""
-    plan_node: Callable[[Tables, str, datetime, Plan], None]
+    plan_node: Callable[[Tables, str, datetime, ReconcilePlan], None]
 
     def keys(self, change: Change) -> Iterable[Key]:
         old, value = change.old, change.current
@@ -65,8 +65,8 @@ class ServiceController:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [service.id for service in view.services if mode_of(service) in self.modes]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
-        plan = Plan()
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        plan = ReconcilePlan()
         match key:
             case ("node", str(node_id)):
                 self.plan_node(view, node_id, now, plan)
@@ -79,7 +79,7 @@ class ServiceController:
                     self._plan_all_slots(PlanContext(view, service, now), plan)
         return plan
 
-    def _plan_all_slots(self, s: PlanContext, plan: Plan) -> None:
+    def _plan_all_slots(self, s: PlanContext, plan: ReconcilePlan) -> None:
         if gate.is_due(s.service):
             plan.edits.append(gate.review(s.service.id, s.now))
             return
@@ -113,7 +113,7 @@ def _placement_inputs(node: pb.Node) -> object:
     return node.status.state, node.status.addr, node.spec, node.description
 
 
-def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: Plan) -> None:
+def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePlan) -> None:
     plan.edits.extend(
         stop(task.id, s.now, pb.TASK_STATE_REMOVE)
         for task in tasks
@@ -124,7 +124,7 @@ def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: Plan) -> None:
 # ---- replicated services
 
 
-def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: Plan) -> None:
+def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: ReconcilePlan) -> None:
     """Plans the slots of the tasks on one node; all of a service only while it is updated."""
     situations: dict[str, PlanContext] = {}
     whole: set[str] = set()
@@ -152,7 +152,7 @@ def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: Pl
     plan.others.extend(whole)
 
 
-def _plan_replicated(s: PlanContext, plan: Plan) -> Iterator[None]:
+def _plan_replicated(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     replicas = s.service.spec.mode.replicated.replicas
     by_number: dict[int, list[pb.Task]] = {}
     for task in s.view.tasks.find("service", s.service.id):
@@ -219,7 +219,7 @@ def _superfluous(
 # ---- global services
 
 
-def _plan_global_on_node(view: Tables, node_id: str, now: datetime, plan: Plan) -> None:
+def _plan_global_on_node(view: Tables, node_id: str, now: datetime, plan: ReconcilePlan) -> None:
     for service in view.services:
         if mode_of(service) == "global":
             s = PlanContext(view, service, now)
@@ -231,7 +231,7 @@ def _plan_global_on_node(view: Tables, node_id: str, now: datetime, plan: Plan) 
                 plan_slot(s, slot, plan)
 
 
-def _plan_global(s: PlanContext, plan: Plan) -> Iterator[None]:
+def _plan_global(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     by_node: dict[str, list[pb.Task]] = {node.id: [] for node in s.view.nodes}
     for task in s.view.tasks.find("service", s.service.id):
         by_node.setdefault(task.node_id, []).append(task)
@@ -243,7 +243,9 @@ def _plan_global(s: PlanContext, plan: Plan) -> Iterator[None]:
     yield from plan_rollout(s, slots, plan)
 
 
-def _slot_of_node(s: PlanContext, node_id: str, tasks: list[pb.Task], plan: Plan) -> SlotTasks | None:
+def _slot_of_node(
+    s: PlanContext, node_id: str, tasks: list[pb.Task], plan: ReconcilePlan
+) -> SlotTasks | None:
     """The node's slot, if it takes part in updates; else plans all that it needs, and returns None."""
     node = s.node(node_id)
     if node is None:

@@ -30,7 +30,7 @@ from swarmlet.manager.orchestrator.tasks import (
     start_prepared,
     time_of,
 )
-from swarmlet.manager.reconcile import Plan, edit
+from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
@@ -42,7 +42,7 @@ STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
 
 
-def plan_slot(s: PlanContext, slot: SlotTasks, plan: Plan) -> None:
+def plan_slot(s: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
     """Adds to `plan` what the slot needs, independently of other slots."""
     desired = [*slot.current, *slot.outdated]
     if not desired:
@@ -70,7 +70,7 @@ def _has_to_make_room(s: PlanContext, new: pb.Task, old: pb.Task) -> bool:
 
 
 def _start_when_due(
-    s: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan
+    s: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
 ) -> None:
     if (backup_deadline := stopped_until(s.service, s.now)) is not None:
         plan.requeue_at(backup_deadline)
@@ -137,7 +137,9 @@ def _may_overlap(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTas
     return has_had_company and not exclusive_resources.exclude_each_other(task, stopping)
 
 
-def _follow(s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: Plan) -> None:
+def _follow(
+    s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
+) -> None:
     """Replaces the slot's task, which has ended or cannot stay on its node, if another one may follow.
 
     `beside` is the task that it was to take over from.

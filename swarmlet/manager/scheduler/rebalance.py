@@ -18,7 +18,7 @@ from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.budget import Budget, Missing, until
 from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
 from swarmlet.placement.node_set import FAILURES_WINDOW, NodeSet
 from swarmlet.rules.departure import takes_tasks
@@ -65,9 +65,9 @@ class Rebalancer:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [KEY]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         is_automatic = (view.cluster() or pb.Cluster()).spec.orchestration.rebalance
-        plan = Plan(requeue=now + POLL_INTERVAL if is_automatic else None)
+        plan = ReconcilePlan(requeue=now + POLL_INTERVAL if is_automatic else None)
         services = [
             service
             for service in view.services
@@ -79,7 +79,7 @@ class Rebalancer:
 
 
 class _Pass:
-    def __init__(self, view: Tables, node_set: NodeSet, plan: Plan, now: datetime) -> None:
+    def __init__(self, view: Tables, node_set: NodeSet, plan: ReconcilePlan, now: datetime) -> None:
         self._view = view
         self._node_set = node_set
         self._plan = plan

@@ -19,7 +19,7 @@ from swarmlet.api.wire import TASKS_HELD
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
-from swarmlet.manager.reconcile import Edit, Key, Plan, edit
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     predecessor_of,
@@ -76,8 +76,8 @@ class Scheduler:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [KEY]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
-        plan = Plan()
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        plan = ReconcilePlan()
         waiting = [t for t in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_desired_up(t)]
         if waiting:
             plan.gradual = _place_all(_Pass(view, self._node_set, Bindings(view), plan, now), waiting)
@@ -89,7 +89,7 @@ class _Pass:
     view: Tables
     node_set: NodeSet
     bindings: Bindings
-    plan: Plan
+    plan: ReconcilePlan
     now: datetime
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:

@@ -13,7 +13,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.manager import reconcile
-from swarmlet.manager.reconcile import Key, Plan, ReconcileLoop
+from swarmlet.manager.reconcile import Key, ReconcileLoop, ReconcilePlan
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.time_slicer import TimeSlicer
@@ -31,7 +31,9 @@ class Scripted:
 
     name = "scripted"
 
-    def __init__(self, plan: Callable[[Tables, Key, datetime], Plan] = lambda *_: Plan()) -> None:
+    def __init__(
+        self, plan: Callable[[Tables, Key, datetime], ReconcilePlan] = lambda *_: ReconcilePlan()
+    ) -> None:
         self.planned: list[Key] = []
         self.fails_on_keys = False
         self._plan = plan
@@ -45,7 +47,7 @@ class Scripted:
     def all_keys(self, view: Tables) -> Iterable[Key]:
         return [service.id for service in view.services]
 
-    def plan(self, view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         self.planned.append(key)
         return self._plan(view, key, now)
 
@@ -102,8 +104,8 @@ async def test_edits_are_committed() -> None:
         changed.spec.name = "renamed"
         tx.update(changed)
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
-        return Plan(edits=[rename]) if view.services.by_name("renamed") is None else Plan()
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        return ReconcilePlan(edits=[rename]) if view.services.by_name("renamed") is None else ReconcilePlan()
 
     async with running(store, Scripted(plan)):
         await until(lambda: store.view.services.by_name("renamed") is not None)
@@ -113,9 +115,9 @@ async def test_a_key_is_looked_at_again_when_its_time_has_come() -> None:
     due = wall_clock() + timedelta(seconds=0.1)
     times: list[datetime] = []
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         times.append(now)
-        return Plan(requeue=due) if now < due else Plan()
+        return ReconcilePlan(requeue=due) if now < due else ReconcilePlan()
 
     async with running(make_store(a_service()), Scripted(plan)):
         await until(lambda: len(times) == 2)
@@ -132,9 +134,13 @@ def test_a_key_whose_time_has_come_is_looked_at_however_much_else_changes() -> N
         def change(transaction: Transaction) -> None:
             transaction.update(transaction.get(pb.Node, node.id) or node)
 
-        def plan(view: Tables, key: Key, now: datetime) -> Plan:
+        def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
             is_waiting = key == service.id
-            return Plan(requeue=now + timedelta(seconds=0.1)) if is_waiting else Plan(edits=[change])
+            return (
+                ReconcilePlan(requeue=now + timedelta(seconds=0.1))
+                if is_waiting
+                else ReconcilePlan(edits=[change])
+            )
 
         store, controller = make_store(service, node), Scripted(plan)
         async with running(store, controller, now=lambda: datetime.fromtimestamp(loop.time(), UTC)):
@@ -150,9 +156,9 @@ async def test_a_clock_that_is_set_back_while_a_key_waits_does_not_hold_it_up() 
     set_forward = timedelta(hours=5)
     planned: list[datetime] = []
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         planned.append(now)
-        return Plan(requeue=now + timedelta(seconds=0.05))
+        return ReconcilePlan(requeue=now + timedelta(seconds=0.05))
 
     def now() -> datetime:
         return wall_clock() + set_forward
@@ -170,9 +176,9 @@ def test_a_key_is_looked_at_in_time_although_the_machine_was_asleep_meanwhile() 
         times: list[datetime] = []
         due = datetime.fromtimestamp(loop.time() + 10 * 3600, UTC)
 
-        def plan(view: Tables, key: Key, now: datetime) -> Plan:
+        def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
             times.append(now)
-            return Plan(requeue=due) if now < due else Plan()
+            return ReconcilePlan(requeue=due) if now < due else ReconcilePlan()
 
         def now() -> datetime:
             return datetime.fromtimestamp(loop.time() + asleep_seconds, UTC)
@@ -190,8 +196,8 @@ def test_a_key_is_looked_at_in_time_although_the_machine_was_asleep_meanwhile() 
 async def test_a_plan_that_came_to_nothing_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconcile, "RETRY_SECONDS", 0.01)
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
-        return Plan(edits=[lambda tx: None])
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        return ReconcilePlan(edits=[lambda tx: None])
 
     controller = Scripted(plan)
     async with running(make_store(a_service()), controller):
@@ -202,11 +208,11 @@ async def test_a_defect_that_one_key_meets_does_not_hold_up_the_others() -> None
     services = [a_service(f"s{i}") for i in range(3)]
     done: set[Key] = set()
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         if key == services[0].id:
             raise RuntimeError("defect")
         done.add(key)
-        return Plan()
+        return ReconcilePlan()
 
     async with running(make_store(*services), Scripted(plan)):
         await until(lambda: len(done) == 2)
@@ -216,13 +222,13 @@ async def test_a_defect_in_one_edit_does_not_hold_up_the_others() -> None:
     broken, *others = [a_service(f"s{i}") for i in range(3)]
     store = make_store(broken, *others)
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         def edit(transaction: Transaction) -> None:
             transaction.delete(pb.Service, str(key))
             if key == broken.id:
                 raise RuntimeError("defect")
 
-        return Plan(edits=[edit] if view.services.get(str(key)) else [])
+        return ReconcilePlan(edits=[edit] if view.services.get(str(key)) else [])
 
     async with running(store, Scripted(plan)):
         await until(lambda: len(store.view.services) == 1)
@@ -241,9 +247,9 @@ async def test_what_the_store_refuses_is_tried_again(monkeypatch: pytest.MonkeyP
             raise refusals.pop()
         return await original(units)
 
-    def plan(view: Tables, key: Key, now: datetime) -> Plan:
+    def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         known = view.nodes.get(node.id) is not None
-        return Plan() if known else Plan(edits=[lambda tx: tx.create(node)])
+        return ReconcilePlan() if known else ReconcilePlan(edits=[lambda tx: tx.create(node)])
 
     monkeypatch.setattr(store, "batch", batch)
     monkeypatch.setattr(reconcile, "RETRY_SECONDS", 0.01)
@@ -305,10 +311,10 @@ async def test_a_long_round_lets_others_have_their_turn() -> None:
 
     async with others_turns() as turns:
 
-        def plan(view: Tables, key: Key, now: datetime) -> Plan:
+        def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
             seen.append(turns())
             compute_for_long()
-            return Plan()
+            return ReconcilePlan()
 
         async with running(store, Scripted(plan)):
             await until(lambda: len(seen) == 5)
@@ -342,9 +348,9 @@ def test_who_has_much_to_plan_leaves_others_half_of_the_time() -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
 
-        def plan(view: Tables, key: Key, now: datetime) -> Plan:
+        def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
             loop._advance(0.02)
-            return Plan()
+            return ReconcilePlan()
 
         store, controller, node = make_store(), Scripted(plan), a_node()
         await store.update(lambda tx: tx.create(node))

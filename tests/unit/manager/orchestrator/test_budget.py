@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import retire
-from swarmlet.manager.reconcile import Plan
+from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.store.transaction import Transaction
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 
@@ -60,7 +60,7 @@ async def test_a_stop_that_another_leader_has_counted_on_the_same_state_is_refus
 
 def test_a_service_is_planned_again_in_case_its_stop_is_refused_for_a_change_of_another():
     store, _ = a_group("a", "a")
-    service, plan = store.view.services.by_name("e0"), Plan()
+    service, plan = store.view.services.by_name("e0"), ReconcilePlan()
     budget = Budget(store.view, service, NOW)
 
     assert budget.allows(store.view.tasks.find("service", service.id)[0])
