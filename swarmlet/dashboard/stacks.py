@@ -27,7 +27,7 @@ from swarmlet.rules.losses import describe_loss
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import configs_in_use, plan_edit
 from swarmlet.stack.losses import losses_of_plan
-from swarmlet.stack.plan import Plan
+from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.preview import Change, preview_plan
 from swarmlet.stack.report import describe_tasks, describe_unplaced, headline, shown_settings, warnings_of
 from swarmlet.stack.state import Cluster, State, read_state
@@ -81,7 +81,7 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     return await carry_out(plan, control, warnings)
 
 
-async def carry_out(plan: Plan, control: ControlInterface, warnings: list[str]) -> list[str]:
+async def carry_out(plan: DeploymentPlan, control: ControlInterface, warnings: list[str]) -> list[str]:
     """Returns `warnings` with those of the deployment. Raises SwarmletError."""
     async with PageProgress(control, plan.stack.name) as progress:
         progress.warnings += warnings
@@ -92,7 +92,7 @@ async def carry_out(plan: Plan, control: ControlInterface, warnings: list[str]) 
     return progress.warnings
 
 
-async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Plan, State, list[str]]:
+async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[DeploymentPlan, State, list[str]]:
     """The plan with pinned images, the state that it is for, and warnings about the file and images.
 
     For operators only. `file` is what `base` was changed to. Raises SwarmletError with all errors.

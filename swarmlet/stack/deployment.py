@@ -19,7 +19,7 @@ from swarmlet.control.revision_changes import is_same_revision
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.stack.edit import merged
 from swarmlet.stack.history import deployment_id
-from swarmlet.stack.plan import PayloadChange, Plan, ServiceChange, keep_scale
+from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, keep_scale
 from swarmlet.stack.references import refer_by_id
 from swarmlet.stack.route_moves import Handover, RouteMove
 from swarmlet.stack.state import Cluster
@@ -62,7 +62,9 @@ class Deployment:
     `is_edit`: the plan is `plan_edit`'s, so changes that others make to a service meanwhile are kept.
     """
 
-    def __init__(self, plan: Plan, cluster: Cluster, progress: Progress, *, is_edit: bool = False) -> None:
+    def __init__(
+        self, plan: DeploymentPlan, cluster: Cluster, progress: Progress, *, is_edit: bool = False
+    ) -> None:
         self._plan = plan
         self._cluster = cluster
         self._progress = progress

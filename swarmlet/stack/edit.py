@@ -16,7 +16,7 @@ from swarmlet.compose.convert import Stack
 from swarmlet.compose.export import changed
 from swarmlet.compose.project import Project
 from swarmlet.compose.validation import validate
-from swarmlet.stack.plan import Plan, make_plan
+from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, payloads_of
 
@@ -43,7 +43,7 @@ async def configs_in_use(cluster: Cluster, stack: str, services: Iterable[pb.Ser
 
 def plan_edit(
     before: Stack, after: Stack, project: Project, state: State, in_use: Iterable[pb.Config]
-) -> Plan:
+) -> DeploymentPlan:
     """Plans the deployment of only what an edit has changed.
 
     `after` is the stack of `project`, for which `state` and `configs_in_use` were read. Raises SwarmletError

@@ -16,7 +16,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
 from swarmlet.control.difference import Difference
 from swarmlet.control.revision_changes import HistoryEntry, history_of
-from swarmlet.stack.plan import Plan, make_plan
+from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, read_state
 
@@ -97,7 +97,7 @@ async def read_histories(cluster: Cluster, stack: str) -> Histories:
 
 async def plan_specs(
     cluster: Cluster, name: str, histories: Histories, specs: Iterable[pb.ServiceSpec], reverse: bool = False
-) -> tuple[Plan, State]:
+) -> tuple[DeploymentPlan, State]:
     """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError."""
     roles = {each: h.role for each, h in histories.items() if h.role.stack == name}
     by_key = {roles[s.name].key if s.name in roles else histories[s.name].service.id: s for s in specs}

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from swarmlet.api import pb
 
 if TYPE_CHECKING:
-    from swarmlet.stack.plan import Plan
+    from swarmlet.stack.plan import DeploymentPlan
     from swarmlet.stack.state import Cluster
 
 
@@ -17,7 +17,7 @@ async def read_losses(cluster: Cluster, **change: Any) -> Sequence[pb.Loss]:
     return list((await cluster("preview_losses", **change)).losses)
 
 
-async def losses_of_plan(cluster: Cluster, plan: Plan) -> Sequence[pb.Loss]:
+async def losses_of_plan(cluster: Cluster, plan: DeploymentPlan) -> Sequence[pb.Loss]:
     """Returns what carrying out the plan would lose. Call it once the images are pinned."""
     stack = plan.stack
     return await read_losses(

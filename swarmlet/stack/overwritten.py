@@ -17,7 +17,7 @@ from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
 from swarmlet.compose.export import describe_service
 from swarmlet.control.revision_changes import readable_spec, scale_like
 from swarmlet.registry.reference import with_tag
-from swarmlet.stack.plan import Plan
+from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER
 
@@ -33,7 +33,7 @@ _ENTRY_NAMES = (("published", "protocol"), ("target",), ("source",), ("host", "p
 """The keys that tell an entry of a list from the others: the first of these whose first key it has."""
 
 
-async def overwritten_settings(cluster: Cluster, plan: Plan, state: State) -> list[str]:
+async def overwritten_settings(cluster: Cluster, plan: DeploymentPlan, state: State) -> list[str]:
     """Returns a warning for each service with such settings. Raises SwarmletError."""
     if state.cluster.feature_level < DEPLOYMENT_RECORDS_LEVEL:
         return []

@@ -115,7 +115,7 @@ class ServiceChange:
 
 
 @dataclass(frozen=True)
-class Plan:
+class DeploymentPlan:
     """The changes, in the order in which they are made."""
 
     stack: Stack
@@ -139,7 +139,9 @@ class Plan:
     """Whether its specs are the deployed ones with some changes, and not those of files."""
 
 
-def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force: bool = False) -> Plan:
+def make_plan(
+    stack: Stack, state: State, *, remove: Collection[str] = (), force: bool = False
+) -> DeploymentPlan:
     """Plans the stack's deployment. Raises FailedPrecondition with everything that the cluster would refuse.
 
     `remove` are the names of services. `force` overwrites data that was changed outside the stack.
@@ -170,7 +172,7 @@ def make_plan(stack: Stack, state: State, *, remove: Collection[str] = (), force
     problems += refused_secrets(stack, state, [change.spec for change in (*services, *other_users)])
     if problems:
         raise FailedPrecondition("\n".join(problems))
-    return Plan(
+    return DeploymentPlan(
         stack=stack,
         networks=[spec for spec in stack.networks if spec.name not in state.networks],
         payloads=payloads,

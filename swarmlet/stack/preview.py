@@ -20,7 +20,7 @@ from swarmlet.control.resources.revisions import network_names
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.losses import losses_of_plan, read_losses
-from swarmlet.stack.plan import PayloadChange, Plan, is_paused
+from swarmlet.stack.plan import DeploymentPlan, PayloadChange, is_paused
 from swarmlet.stack.redaction import Redaction
 from swarmlet.stack.state import Cluster, State, read_service_state
 from swarmlet.stack.tasks import TaskChanges, add_gates, task_changes
@@ -68,7 +68,9 @@ class _Target:
     is_rollback: bool = False
 
 
-async def preview_plan(cluster: Cluster, plan: Plan, state: State, *, is_redacted: bool = True) -> Preview:
+async def preview_plan(
+    cluster: Cluster, plan: DeploymentPlan, state: State, *, is_redacted: bool = True
+) -> Preview:
     """Returns what the plan would change. Call it once the images are pinned. Raises SwarmletError.
 
     Only who may read the stack's passwords, and keeps no log of it, may ask for a plan that is not redacted.

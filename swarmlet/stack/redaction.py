@@ -20,7 +20,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.difference import NOT_SHOWN, Difference
 
 if TYPE_CHECKING:
-    from swarmlet.stack.plan import Plan
+    from swarmlet.stack.plan import DeploymentPlan
 
 _MAP: Final = r"(^|\.)(Env|Labels|DriverOpts|\w*Driver\w*\.Options)"
 _OWN_LABEL: Final = r"com\.docker\.stack\.|(io\.)?swarmlet\."
@@ -69,7 +69,7 @@ class Redaction:
         self._passwords = {"PRIVATE KEY-----", *passwords}
 
     @classmethod
-    def of_plan(cls, plan: Plan) -> Redaction:
+    def of_plan(cls, plan: DeploymentPlan) -> Redaction:
         deployed = [change.current.spec for change in plan.services if change.current]
         if not plan.is_deployment:
             return cls._without_files([*deployed, *(change.spec for change in plan.services)])

@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.compose import RESTART_WITH_LABEL
 from swarmlet.rules.revision import revision_digest
 from swarmlet.stack.history import ServiceHistory, read_histories
-from swarmlet.stack.plan import Plan, ServiceChange
+from swarmlet.stack.plan import DeploymentPlan, ServiceChange
 from swarmlet.stack.state import Cluster, State
 from swarmlet.stack.tasks import task_changes
 
@@ -34,7 +34,9 @@ def with_dependents(names: Iterable[str], dependencies: Mapping[str, Iterable[st
     return found
 
 
-async def plan_restarts(cluster: Cluster, plan: Plan, state: State, forced: Container[str]) -> Plan:
+async def plan_restarts(
+    cluster: Cluster, plan: DeploymentPlan, state: State, forced: Container[str]
+) -> DeploymentPlan:
     """Returns the plan with the restarts of dependents. Call it once the images are pinned.
 
     `forced` are the keys of services whose tasks the caller replaces anyway. Raises SwarmletError.

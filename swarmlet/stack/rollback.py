@@ -11,7 +11,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
 from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
-from swarmlet.stack.plan import Plan
+from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
 
@@ -52,7 +52,9 @@ def rollback_target(
     return spec, notes
 
 
-async def plan_rollback(cluster: Cluster, stack: str, steps: int, *, force: bool) -> tuple[Plan, State]:
+async def plan_rollback(
+    cluster: Cluster, stack: str, steps: int, *, force: bool
+) -> tuple[DeploymentPlan, State]:
     """Plans to undo the last `steps` deployments; the plan's warnings say what stays. Raises SwarmletError.
 
     A rollback is no deployment, so running it again only completes it. `force` also undoes later changes.

@@ -15,7 +15,7 @@ from swarmlet.control.frontend import send_request
 from swarmlet.manager.losses import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.stack.deployment import Deployment
-from swarmlet.stack.plan import Plan, make_plan
+from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.preview import Preview, preview_plan
 from swarmlet.stack.state import State, read_state
 from tests.unit.control.fakes import FakeAgents, FakeConsensus, FakeLogs, FakeReports
@@ -68,7 +68,7 @@ class Swarm(Cluster):
         self.run(SETTLE_SECONDS)
         return response
 
-    def _stack_plan(self, stack: Stack, prune: bool) -> tuple[Plan, State]:
+    def _stack_plan(self, stack: Stack, prune: bool) -> tuple[DeploymentPlan, State]:
         state = asyncio.run(read_state(self.call, stack))
         unwanted = state.services.keys() - {spec.name for spec in stack.services.values()}
         return make_plan(stack, state, remove=unwanted if prune else ()), state

@@ -35,7 +35,7 @@ from swarmlet.compose.up.names import object_name, service_name
 from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, translate
 from swarmlet.stack.history import Histories
-from swarmlet.stack.plan import Plan, ServiceChange, make_plan
+from swarmlet.stack.plan import DeploymentPlan, ServiceChange, make_plan
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import State, read_state
 
@@ -48,7 +48,7 @@ _STORING = {"allow_data_loss": False, "detach": False, "quiet": True, "wait_time
 class _Edits:
     directory: Path
     translation: Translation
-    plan: Plan
+    plan: DeploymentPlan
     state: State
     kinds: Mapping[str, Sequence[str]]
     """By key, what differs in each service that does."""
@@ -140,7 +140,7 @@ def translate_with(
     return application, translation, swarm
 
 
-def store_objects(client: Client, plan: Plan, state: State) -> None:
+def store_objects(client: Client, plan: DeploymentPlan, state: State) -> None:
     """Stores the plan's networks, secrets and configs. No service gets them by that."""
     if plan.networks or plan.payloads:
         with redirect_stdout(sys.stderr):

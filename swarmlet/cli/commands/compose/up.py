@@ -36,7 +36,7 @@ from swarmlet.compose.up.stale_files import stale_file_notices
 from swarmlet.compose.up.translation import Translation, translate, with_builds
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
-from swarmlet.stack.plan import Plan
+from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.restarts import plan_restarts
 from swarmlet.stack.volume_groups import plan_claims
@@ -154,7 +154,7 @@ def _refuse_emptied(lost: LostVariables) -> None:
         )
 
 
-def _confirm_defaults(lost: LostVariables, plan: Plan, *, asks: bool) -> None:
+def _confirm_defaults(lost: LostVariables, plan: DeploymentPlan, *, asks: bool) -> None:
     """Raises CliError if a user declines that a default takes the place of a deployed value."""
     changes = (change for change in plan.services if change.is_changed)
     if names := sorted({name for change in changes for name in lost.defaulted.get(change.key, ())}):
@@ -188,7 +188,7 @@ def read_swarm(client: Client, name: str) -> Swarm:
     return Swarm(services, volumes, nodes, deployed)
 
 
-def news(plan: Plan, mounts: Sequence[str], *, is_complete: bool = False) -> Iterator[str]:
+def news(plan: DeploymentPlan, mounts: Sequence[str], *, is_complete: bool = False) -> Iterator[str]:
     """Yields the lines of the mounts and ports that change, or with `is_complete` of all."""
 
     def at(spec: pb.ServiceSpec, target: str) -> list[object]:
@@ -211,7 +211,7 @@ def news(plan: Plan, mounts: Sequence[str], *, is_complete: bool = False) -> Ite
             yield f"Ports of {change.key}, open on every node: {ports.replace(':0->', ':any->')}"
 
 
-def _run_again(plan: Plan, tasks: Sequence[pb.Task], forced: Container[str]) -> None:
+def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container[str]) -> None:
     """Replaces the tasks of the forced services, and of one-shot services that are older than a dependency.
 
     Their age counts, so that a deployment that has ended between the two is completed by the next.

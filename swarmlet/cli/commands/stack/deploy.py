@@ -31,7 +31,7 @@ from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.overwritten import overwritten_settings
-from swarmlet.stack.plan import Plan, make_plan
+from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.preview import preview_plan
 from swarmlet.stack.rollback import plan_rollback
 from swarmlet.stack.state import State, read_state
@@ -41,7 +41,7 @@ _AWAITED = re.compile(r"has its (?:volume|path) ([\w./-]+)")
 _LAST_LINES, _LOGS_SECONDS = 10, 5
 
 
-def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[Plan, State]:
+def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[DeploymentPlan, State]:
     """Builds and pins the stack's images, and plans its deployment."""
     built = build_images(client, stack, given) if stack.builds else set()
     cluster = cluster_of(client)
@@ -70,7 +70,7 @@ def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None
 
 
 def carry_out(
-    client: Client, plan: Plan, state: State, given: Mapping[str, Any], claims: Iterable[Any] = ()
+    client: Client, plan: DeploymentPlan, state: State, given: Mapping[str, Any], claims: Iterable[Any] = ()
 ) -> None:
     """Shows what the plan loses, and carries it out. A command with --allow-data-loss refuses without it.
 
@@ -143,7 +143,9 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
 class _Terminal:
     """The `Progress` of a command."""
 
-    def __init__(self, client: Client, plan: Plan, waiting: ServiceWaiter, given: Mapping[str, Any]) -> None:
+    def __init__(
+        self, client: Client, plan: DeploymentPlan, waiting: ServiceWaiter, given: Mapping[str, Any]
+    ) -> None:
         self._client = client
         self._plan = plan
         self._waiting = waiting

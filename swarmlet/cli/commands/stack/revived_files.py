@@ -17,13 +17,13 @@ from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.compose.up.nesting import shown
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import is_folder
-from swarmlet.stack.plan import Plan
+from swarmlet.stack.plan import DeploymentPlan
 
 _ROOT = Path("/dev/null")
 """Stands for the mount's source, which a rollback does not need. Nothing of this computer lies below it."""
 
 
-def revived_files(client: Client, plan: Plan) -> Iterator[Notice]:
+def revived_files(client: Client, plan: DeploymentPlan) -> Iterator[Notice]:
     """Yields a notice for each folder that the rollback gives files which it lacks now. Raises CliError."""
     for change in plan.services:
         if change.current is None:
