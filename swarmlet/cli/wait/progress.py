@@ -67,7 +67,7 @@ NODES_SECONDS = 2.0
 """The maximum age of the list of nodes."""
 
 
-class Changes:
+class ServiceEvents:
     """The events of some services, read by a thread so that countdowns and Ctrl-C need not wait."""
 
     def __init__(self, client: Client, service_ids: Sequence[str]) -> None:
@@ -145,7 +145,7 @@ class ServiceWaiter:
         self._see = see
         self._nodes: Mapping[str, pb.Node] = {}
         self._nodes_at: float | None = None
-        self._changes: Changes | None = None
+        self._changes: ServiceEvents | None = None
         self._unknown_since = 0.0
         self._heard_at = 0.0
         self._is_slow = False
@@ -194,7 +194,7 @@ class ServiceWaiter:
         now = time.monotonic()
         if self._changes is None:
             left = [key for key, each in self.services.items() if not each.is_over]
-            self._changes = Changes(self._client, left)
+            self._changes = ServiceEvents(self._client, left)
             self._heard_at = self._unknown_since = now
         responses = self._changes.next(pause_seconds or REQUEUE_SECONDS, takes_all=self._is_slow)
         if responses:

@@ -21,7 +21,7 @@ from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.requests import kind_of, stack_filter
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.values import short_id
-from swarmlet.cli.wait.progress import Changes
+from swarmlet.cli.wait.progress import ServiceEvents
 from swarmlet.cli.wait.timeout import INTERRUPTED
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.rules.convergence.timeout import WaitTimeout
@@ -187,7 +187,7 @@ def _wait_for_end(
     services = {task.service_id for task in tasks}
     deadline = time.monotonic() + _grace_seconds(tasks) + (timeout or WaitTimeout()).seconds
     display = display_for(quiet=quiet)
-    changes = Changes(client, list(services))
+    changes = ServiceEvents(client, list(services))
     nodes = _nodes(client)
     try:
         while left := _without_lost(left, nodes, lost, display):
