@@ -20,7 +20,7 @@ _HOW_TO_IMPORT = '"swarmlet compose import" brings the data from where Docker Co
 
 
 @dataclass
-class Changes:
+class FileChanges:
     """The paths are those of this computer. What is listed below `data` is in none of the sets."""
 
     source: Path

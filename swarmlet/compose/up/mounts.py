@@ -17,7 +17,7 @@ from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
 from swarmlet.compose.up.archive import Archive, pack
-from swarmlet.compose.up.changes import Changes
+from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.completeness import Use
 from swarmlet.compose.up.contents import Contents
 from swarmlet.compose.up.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
@@ -78,7 +78,7 @@ class Mounts:
         self._data = {path for path, kind in self._sources.kinds.items() if kind is Kind.DATA}
         self._packed: dict[str, tuple[list[dict[str, Any]], list[folders.Entry]]] = {}
         self._contents: dict[str, Contents] = {}
-        self._changes: dict[str, Changes] = {}
+        self._changes: dict[str, FileChanges] = {}
         self._packed_bytes = 0
         self._notes: dict[Path, str] = {}
         """On the credentials in each folder."""

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up import folders
-from swarmlet.compose.up.changes import Changes, pattern_for
+from swarmlet.compose.up.changes import FileChanges, pattern_for
 from swarmlet.compose.up.kinds import Kind
 from swarmlet.compose.up.owners import WILDCARD, Owner, matches
 from swarmlet.compose.up.sources import Sources
@@ -43,7 +43,7 @@ class Entry(NamedTuple):
         return self.pattern.removesuffix(WILDCARD).removesuffix("/")
 
 
-def propose(sources: Sources, every: Iterable[Changes]) -> list[Entry]:
+def propose(sources: Sources, every: Iterable[FileChanges]) -> list[Entry]:
     """Returns the entries for the mounts with these changes."""
     found: dict[str, Entry] = {}
     for changes in every:
@@ -77,7 +77,7 @@ def scalar(text: str) -> str:
     return text if is_plain else json.dumps(text, ensure_ascii=False)
 
 
-def unsent_in_volume(sources: Sources, source: Path) -> Changes:
+def unsent_in_volume(sources: Sources, source: Path) -> FileChanges:
     """Finds what the checkout has in a data volume, unless the Compose file says that it is data."""
     changes = sources.new_changes(source)
     if sources.owners.is_data_volume(source):
@@ -93,7 +93,7 @@ def unsent_in_volume(sources: Sources, source: Path) -> Changes:
     return changes
 
 
-def _for_volume(sources: Sources, changes: Changes) -> Iterator[Entry]:
+def _for_volume(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
     source = changes.source
     if sources.owners.is_data_volume(source) or sources.owners.of(source, source / WILDCARD) is Owner.SERVER:
         return
@@ -106,7 +106,7 @@ def _for_volume(sources: Sources, changes: Changes) -> Iterator[Entry]:
     yield entry
 
 
-def _for_folder(sources: Sources, changes: Changes) -> Iterator[Entry]:
+def _for_folder(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
     source = changes.source
     data = changes.withheld | changes.secrets
     is_untracked = changes.unowned and not sources.tracked_files(source)

@@ -13,13 +13,19 @@ import time
 from pathlib import Path
 
 from swarmlet.compose.up.archive import Member
-from swarmlet.compose.up.changes import Changes
+from swarmlet.compose.up.changes import FileChanges
 
 _JUST_NOW_NS = 600 * 10**9
 
 
 def choose(
-    path: Path, local: Member, deployed: Member | None, changes: Changes, *, stored_ns: int, is_listed: bool
+    path: Path,
+    local: Member,
+    deployed: Member | None,
+    changes: FileChanges,
+    *,
+    stored_ns: int,
+    is_listed: bool,
 ) -> Member:
     """Returns the version to send, with its time, and notes it in `changes`. Raises OSError.
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmlet.compose.up.archive import Member
-from swarmlet.compose.up.changes import Changes
+from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.guesses import Guesses
 from swarmlet.compose.up.kinds import Kind
 from swarmlet.compose.up.owners import Owner
@@ -30,7 +30,7 @@ class Retention:
     """What this checkout has, and does not send because it is data."""
     guesses: Guesses | None
     """None if no task writes to the folder."""
-    changes: Changes
+    changes: FileChanges
     removes_untracked: bool
 
     def carry_over(self, members: dict[Path, Member]) -> None:

@@ -7,16 +7,16 @@ from pathlib import Path
 
 from swarmlet.compose.up import replacement
 from swarmlet.compose.up.archive import Member, read_member
-from swarmlet.compose.up.changes import Changes
+from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.git import GitFailed, find_checkout
 from swarmlet.compose.up.owners import Owner
 from swarmlet.compose.up.sources import Sources
 
 
-def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple[Member, Changes]:
+def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple[Member, FileChanges]:
     """Returns this checkout's file, or the deployed one if that is newer. Raises OSError."""
-    relative, changes = sources.relative(source), Changes(source, sources.shown)
+    relative, changes = sources.relative(source), FileChanges(source, sources.shown)
     local = read_member((source, source.stat()))
     content = deployed.single_files[relative]() if relative in deployed.single_files else None
     modified_ns = deployed.modified_ns.get(relative, 0)

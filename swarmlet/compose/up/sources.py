@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
 from swarmlet.compose.up import folders, guesses
-from swarmlet.compose.up.changes import Changes
+from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.git import Checkout, GitFailed, find_checkout
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
@@ -130,14 +130,14 @@ class Sources:
         """When the swarm last got other files from that path; 0 if it has none."""
         return self._deployed.stored_ns.get(self.relative(path), 0)
 
-    def new_changes(self, folder: Path) -> Changes:
+    def new_changes(self, folder: Path) -> FileChanges:
         """An empty record of what a deployment does with the folder."""
         volume = self.volume_name(folder)
         has_git = self.checkout(folder) is not None or folder in self.git_failures
         layout = self._deployed.layout
         is_mounted = any(volume in layout.mounts_of(name).values() for name in layout.specs)
         is_left = is_mounted and self.chosen.get(folder) is Kind.FILES
-        return Changes(
+        return FileChanges(
             folder,
             self.shown,
             is_new=not (volume in self._deployed.volumes or self.was_sent(folder)),
