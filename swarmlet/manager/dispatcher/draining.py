@@ -27,7 +27,7 @@ log = structlog.get_logger(__name__)
 
 
 @dataclass(eq=False)
-class _Change:
+class _DrainBatch:
     """Tasks that have left the table together, and the nodes that may still send them something."""
 
     revision: int
@@ -43,7 +43,7 @@ class DrainingTasks:
         self._store = store
         self._sessions = sessions
         self._tasks: set[str] = set()
-        self._changes: list[_Change] = []
+        self._changes: list[_DrainBatch] = []
         self._looking: asyncio.TimerHandle | None = None
         self.slow_nodes: dict[str, int] = {}
         """Those that have not confirmed a change in time, with the revision that each has to confirm to be
@@ -65,7 +65,7 @@ class DrainingTasks:
         for change in self._changes:
             change.tasks -= left
         self._tasks |= left
-        self._changes.append(_Change(revision, left, dict.fromkeys(self._unconfirmed(revision))))
+        self._changes.append(_DrainBatch(revision, left, dict.fromkeys(self._unconfirmed(revision))))
         self._finish_confirmed()
         self._poll_later()
 
