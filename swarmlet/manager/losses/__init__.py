@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.change import ProposedChange
 from swarmlet.manager.losses.comparison import compare
 from swarmlet.manager.losses.leftovers import forgotten_data
 from swarmlet.manager.losses.outcome import LossTrial
@@ -49,7 +49,7 @@ def losses_in_steps(
 
     `view` is only read before the first step, so it may change afterwards.
     """
-    change = Change(view, request)
+    change = ProposedChange(view, request)
     trial = LossTrial(change, now)
     drains = HeldDrains(view, change.nodes, now)
     yield from [

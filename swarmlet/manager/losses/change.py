@@ -12,7 +12,7 @@ from swarmlet.rules.storage import Storage
 from swarmlet.store.tables import Tables
 
 
-class Change:
+class ProposedChange:
     def __init__(self, view: Tables, request: pb.PreviewLossesRequest) -> None:
         self.view = view
         self.request = request

@@ -14,7 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.manager.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
-from swarmlet.manager.losses.change import Change, is_same_program, is_stopped
+from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
@@ -25,7 +25,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import ignores_claims, writers_of
 
 
-def forgotten_data(change: Change) -> Iterator[pb.Loss]:
+def forgotten_data(change: ProposedChange) -> Iterator[pb.Loss]:
     """Yields each volume or path of a project's new services that lacks the data of an unused predecessor."""
     view = change.view
     new = [
@@ -69,7 +69,7 @@ def forgotten_data(change: Change) -> Iterator[pb.Loss]:
         yield from _relevant(found, stack)
 
 
-def _is_new_service(change: Change, spec: pb.ServiceSpec) -> bool:
+def _is_new_service(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
     """Whether it is a project's service that keeps data, and has no predecessor for `comparison`."""
     has_predecessor = change.view.services.by_name(spec.name) is not None or spec.name in change.renamed
     keeps_data = not ignores_claims(spec.task_template.placement)
@@ -77,7 +77,13 @@ def _is_new_service(change: Change, spec: pb.ServiceSpec) -> bool:
 
 
 def _judge(
-    change: Change, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str, *, is_unused: bool
+    change: ProposedChange,
+    spec: pb.ServiceSpec,
+    name: str,
+    claim: pb.VolumeClaim,
+    project: str,
+    *,
+    is_unused: bool,
 ) -> pb.Loss | None:
     """Decides whether a service that starts on `name` should have had the data that `project` has claimed.
 
@@ -173,7 +179,7 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
     return ""
 
 
-def _how_to_keep(change: Change, name: str, old_name: str, project: str) -> str:
+def _how_to_keep(change: ProposedChange, name: str, old_name: str, project: str) -> str:
     stack = change.request.stack
     steps = [_how_to_name(change, project)] if project != stack else []
     if not _has_same_key(old_name, project, name, stack):
@@ -181,14 +187,14 @@ def _how_to_keep(change: Change, name: str, old_name: str, project: str) -> str:
     return ", and ".join(steps)
 
 
-def _how_to_name(change: Change, project: str) -> str:
+def _how_to_name(change: ProposedChange, project: str) -> str:
     if change.request.overridden_stack:
         return f'use "--project-name {project}"'
     return f'write "name: {project}" at the top of the file'
 
 
 def _warning(
-    change: Change, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str
+    change: ProposedChange, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str
 ) -> pb.Loss:
     return pb.Loss(
         kind=pb.LOSS_KIND_RISK,
@@ -199,7 +205,9 @@ def _warning(
     )
 
 
-def _refusal(change: Change, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str) -> pb.Loss:
+def _refusal(
+    change: ProposedChange, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str
+) -> pb.Loss:
     view = change.view
     old = claim.spec
     node = view.nodes.get(old.node_id) or pb.Node()

@@ -15,7 +15,7 @@ from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
 from swarmlet.control.validation.holds import saved_holds
-from swarmlet.manager.losses.change import Change, is_stopped
+from swarmlet.manager.losses.change import ProposedChange, is_stopped
 from swarmlet.manager.losses.slots import SlotData, slots_with_data
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.scheduler.trial import Trial
@@ -60,7 +60,7 @@ class Outcome:
 class LossTrial(Trial):
     """`before` is the state as it is; `view` becomes the state after the change."""
 
-    def __init__(self, change: Change, now: datetime) -> None:
+    def __init__(self, change: ProposedChange, now: datetime) -> None:
         """Reads all that it needs of the swarm's state. Stored objects never change, so that stays valid."""
         super().__init__(now)
         self.change = change
@@ -294,7 +294,7 @@ class LossTrial(Trial):
         return True
 
 
-def _affected(change: Change) -> Iterator[Outcome]:
+def _affected(change: ProposedChange) -> Iterator[Outcome]:
     """Yields each service whose tasks the change may replace, start or end."""
     view = change.view
     for spec in change.specs.values():
@@ -332,7 +332,7 @@ def _matters(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
     return any(getattr(current, each) != getattr(spec, each) for each in fields)
 
 
-def _gains_or_loses_node(change: Change, spec: pb.ServiceSpec) -> bool:
+def _gains_or_loses_node(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
     """Whether a change of nodes may alter where the service's constraints let it run."""
     constraints = spec.task_template.placement.constraints
     if not constraints:

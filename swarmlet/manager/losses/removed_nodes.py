@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired
-from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.change import ProposedChange
 from swarmlet.manager.losses.outcome import LossTrial
 from swarmlet.rules.volumes import (
     VolumeKey,
@@ -19,7 +19,7 @@ from swarmlet.rules.volumes import (
 from swarmlet.store.volumes import holders_of, is_superseded, is_unwritten, users_of, way_off_node
 
 
-def claims_of_removed(change: Change) -> Iterator[pb.Loss]:
+def claims_of_removed(change: ProposedChange) -> Iterator[pb.Loss]:
     """Yields the claimed volumes and paths whose current data would leave the swarm with its node.
 
     A claim counts whether or not a service uses it now: after `compose down`, it is all that tells of data.

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.change import ProposedChange
 from swarmlet.rules.storage import Storage
 from swarmlet.store.tables import Tables
 
 
-def of_settings(change: Change) -> Iterator[pb.Loss]:
+def of_settings(change: ProposedChange) -> Iterator[pb.Loss]:
     successors = {former.id: change.specs[name] for name, former in change.renamed.items()}
     for service in change.removed.values():
         yield from _ended_backup(service.spec, successors.get(service.id))
@@ -44,7 +44,9 @@ def _unsent_files(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Iterator[pb.
             )
 
 
-def _shared_names(change: Change, spec: pb.ServiceSpec, current: pb.Service | None) -> Iterator[pb.Loss]:
+def _shared_names(
+    change: ProposedChange, spec: pb.ServiceSpec, current: pb.Service | None
+) -> Iterator[pb.Loss]:
     """The services of other stacks with which this one begins to answer to one name on a network."""
     view = change.view
     stack = spec.labels.get(STACK_LABEL)

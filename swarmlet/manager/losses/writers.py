@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_run, is_desired
-from swarmlet.manager.losses.change import Change, is_same_program, is_stopped
+from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.rules.storage import Storage, storages, written_paths
@@ -22,7 +22,7 @@ from swarmlet.store.volumes import data_storages
 _RISK = "which can destroy a database"
 
 
-def volume_writers(change: Change) -> Iterator[pb.Loss]:
+def volume_writers(change: ProposedChange) -> Iterator[pb.Loss]:
     """Yields the volumes that get a second writer: another task of one service, or another service.
 
     Only what this change adds is reported. Writers that share a volume already must stay deployable.
@@ -79,7 +79,7 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
     yield from _overlapping(trial, outcome)
 
 
-def _writers_by_volume(change: Change) -> dict[str, list[pb.ServiceSpec]]:
+def _writers_by_volume(change: ProposedChange) -> dict[str, list[pb.ServiceSpec]]:
     writers: dict[str, list[pb.ServiceSpec]] = {}
     for spec in change.specs_after():
         for name in _volumes(change, spec):
@@ -120,18 +120,18 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
         yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_intended(spec)}", has_data=True)
 
 
-def _volumes(change: Change, spec: pb.ServiceSpec) -> dict[str, Storage]:
+def _volumes(change: ProposedChange, spec: pb.ServiceSpec) -> dict[str, Storage]:
     """The volumes with data that the service's tasks write to, by name. A stopped one has no tasks."""
     written = () if is_stopped(spec) else data_storages(change.view, spec.task_template)
     return {each.source: each for each in written if not each.is_path}
 
 
-def _has_data(change: Change, name: str) -> bool:
+def _has_data(change: ProposedChange, name: str) -> bool:
     view = change.view
     return bool(view.nodes.count("volume", name)) or any(map(has_run, view.tasks.find("local_volume", name)))
 
 
-def _excludes(change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage) -> bool:
+def _excludes(change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage) -> bool:
     """Whether two services that write to one place must not run at the same time."""
     if allows_writers(spec) or allows_writers(other):
         return False
@@ -151,7 +151,7 @@ def _excludes(change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, stora
 
 
 def _two_services(
-    change: Change, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage, *, has_data: bool
+    change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage, *, has_data: bool
 ) -> pb.Loss:
     first, second = sorted((spec.name, other.name))
     remedy = f"mount it read-only in one of them, or {_intended(spec)}"

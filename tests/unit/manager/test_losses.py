@@ -15,7 +15,7 @@ from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.losses import restarted
 from swarmlet.dashboard.stacks import cluster_of
 from swarmlet.manager.losses import losses_in_steps, outcome
-from swarmlet.manager.losses.change import Change
+from swarmlet.manager.losses.change import ProposedChange
 from swarmlet.manager.losses.outcome import LossTrial
 from swarmlet.rules.losses import describe_loss
 from swarmlet.rules.project_files import FOLDER_LABEL
@@ -153,7 +153,7 @@ def test_the_trial_copies_only_the_tasks_that_can_decide_where_the_changed_ones_
     view = make_store(a_cluster(), *objects_of(db, names=["data"]), web, *others).view
 
     def copied(service):
-        trial = LossTrial(Change(view, pb.PreviewLossesRequest(specs=[restarted(service.spec)])), NOW)
+        trial = LossTrial(ProposedChange(view, pb.PreviewLossesRequest(specs=[restarted(service.spec)])), NOW)
         list(trial.run())
         return len(trial.before.tasks)
 
@@ -235,4 +235,4 @@ def test_a_new_service_is_no_renamed_one_only_for_its_image(old_source, command,
         service.spec.task_template.container_spec.MergeFrom(pb.ContainerSpec(image="app:1", args=[word]))
     request = pb.PreviewLossesRequest(stack="shop", specs=[web.spec, new.spec])
 
-    assert bool(Change(make_store(a_cluster(), web, old).view, request).renamed) == is_renamed
+    assert bool(ProposedChange(make_store(a_cluster(), web, old).view, request).renamed) == is_renamed
