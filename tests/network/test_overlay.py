@@ -18,7 +18,7 @@ import pytest
 
 from swarmlet.api.errors import NotFound
 from swarmlet.network.attachments import Endpoint
-from swarmlet.network.netlink.rtnetlink import Change, Refusal, RouteSocket
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, Refusal, RouteSocket
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.overlay_spec import OverlayFailed, OverlaySpec, OverlayUnsupported, Repairs
 from swarmlet.network.reattach import plug_in_again
@@ -524,12 +524,12 @@ def _read(connection: socket.socket, size: int) -> int:
 
 def _refusing(
     number: int, *, and_all_after: bool = False
-) -> Callable[[RouteSocket, Sequence[Change]], list[Refusal]]:
+) -> Callable[[RouteSocket, Sequence[NetlinkRequest]], list[Refusal]]:
     """`RouteSocket.apply` that refuses the change with this number, and does the others."""
     seen = 0
     real = RouteSocket.apply
 
-    def apply(self: RouteSocket, changes: Sequence[Change]) -> list[Refusal]:
+    def apply(self: RouteSocket, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
         nonlocal seen
         refusals: list[Refusal] = []
         for change in changes:

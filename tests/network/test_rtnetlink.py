@@ -13,7 +13,7 @@ from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
 from swarmlet.network.netlink import fdb, links, underlay
 from swarmlet.network.netlink.links import Link
-from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, encode
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, encode
 from tests.network.namespace_hosts import Host, can_make_namespaces, segment
 
 pytestmark = [
@@ -85,7 +85,7 @@ def test_a_refusal_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) ->
 def test_a_refusal_in_a_batch_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) -> None:
     without_address = encode(ndmsg, family=AF_INET, ifindex=eth0.index)
 
-    (refusal,) = kernel.apply([Change(RTM_NEWNEIGH, 0, without_address, "writing a neighbour")])
+    (refusal,) = kernel.apply([NetlinkRequest(RTM_NEWNEIGH, 0, without_address, "writing a neighbour")])
 
     assert str(refusal) == "writing a neighbour: Invalid argument (Network address not specified)"
 

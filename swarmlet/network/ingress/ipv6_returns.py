@@ -39,7 +39,7 @@ from swarmlet.network.netfilter.ruletable import Elements, RuleTable
 from swarmlet.network.netlink import fdb
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.links import Link, list_links
-from swarmlet.network.netlink.rtnetlink import Call, Change, RouteSocket, encode
+from swarmlet.network.netlink.rtnetlink import Call, NetlinkRequest, RouteSocket, encode
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.virtual_services import BalancerFailed
 
@@ -70,7 +70,7 @@ def settle_interface(kernel: RouteSocket, link: Link, own: IPv4Address, peers: I
     settings = {"accept_ra": "0", "addr_gen_mode": "1", "disable_ipv6": "0"}
     missing = sum(write_setting(_SETTINGS / "conf" / link.name / k, v) for k, v in settings.items())
     address = IPv6Interface((ipv6_of(own), SUBNET.prefixlen))
-    changes: list[Change | Call] = []
+    changes: list[NetlinkRequest | Call] = []
     if address not in fdb.list_addresses(kernel, link.index):
         changes.append(fdb.add_address(link.index, address))
     desired = {ipv6_of(peer).packed: peer for peer in peers}

@@ -14,14 +14,15 @@ from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_CREATE
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, nfgen_msg
 from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_DELSETELEM, NFT_MSG_NEWSETELEM, nft_set_elem_list_msg
 
-from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, encode, nested
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, encode, nested
 from swarmlet.network.virtual_services import BalancerFailed
 
 Element = tuple[str, bytes, bytes | str]
 """Map or set, key, and its data: a value, the name of a chain to go to, or nothing in a set."""
 
 _BEGIN, _END = (
-    Change(kind, 0, encode(nfgen_msg, res_id=NFNL_SUBSYS_NFTABLES), "a transaction") for kind in (16, 17)
+    NetlinkRequest(kind, 0, encode(nfgen_msg, res_id=NFNL_SUBSYS_NFTABLES), "a transaction")
+    for kind in (16, 17)
 )
 _GOTO = -4
 _ELEMENTS_PER_MESSAGE_MAX = 256
@@ -47,7 +48,9 @@ def exchange(
     for command, flags, elements in ((NFT_MSG_DELSETELEM, 0, out), (NFT_MSG_NEWSETELEM, NLM_F_CREATE, into)):
         for name, part in _parts(elements):
             payload = _payload(family, table, name, part)
-            changes.append(Change(NFNL_SUBSYS_NFTABLES << 8 | command, flags, payload, f"changing {name}"))
+            changes.append(
+                NetlinkRequest(NFNL_SUBSYS_NFTABLES << 8 | command, flags, payload, f"changing {name}")
+            )
     try:
         with RouteSocket(NETLINK_NETFILTER) as kernel:
             refusals = kernel.apply_together([_BEGIN, *changes, _END])

@@ -31,7 +31,7 @@ from pyroute2.netlink.nfnetlink.nfctsocket import (
     nfct_msg,
 )
 
-from swarmlet.network.netlink.rtnetlink import Change, RouteSocket, attributes, encode, nested
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, attributes, encode, nested
 from swarmlet.network.virtual_services import Address
 
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -195,7 +195,10 @@ def _forget(
             encode(_Deletion, {"CTA_TUPLE_ORIG": flow.original}, nfgen_family=family) for flow in found
         )
         refusals = kernel.apply(
-            [Change(_DELETE, 0, each, "deleting a conntrack entry", errno.ENOENT) for each in deletions]
+            [
+                NetlinkRequest(_DELETE, 0, each, "deleting a conntrack entry", errno.ENOENT)
+                for each in deletions
+            ]
         )
     if refusals:
         raise OSError(refusals[0].number, str(refusals[0]))

@@ -18,7 +18,7 @@ from pyroute2.netlink.rtnl import RTM_DELNEIGH, RTM_GETADDR, RTM_GETNEIGH, RTM_N
 from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, ifaddrmsg
 from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NTF_SELF, NUD_NOARP, NUD_PERMANENT, ndmsg
 
-from swarmlet.network.netlink.rtnetlink import Call, Change, RouteSocket, attributes, decode, encode
+from swarmlet.network.netlink.rtnetlink import Call, NetlinkRequest, RouteSocket, attributes, decode, encode
 from swarmlet.network.overlay_spec import Interface
 
 NOARP: int = NUD_NOARP
@@ -87,40 +87,40 @@ def read_entry(data: bytes) -> Entry:
     return Entry(index, found.get(_MAC, b""), found.get(_DST, b""), state, exact, data, of_bridge)
 
 
-def forward_to_vtep(index: int, mac: bytes, vtep: bytes) -> Change:
+def forward_to_vtep(index: int, mac: bytes, vtep: bytes) -> NetlinkRequest:
     """Replaces the entry of that MAC, if there is one."""
-    return Change(RTM_NEWNEIGH, _REPLACE, _to_vtep(index, mac, vtep), "writing an FDB entry")
+    return NetlinkRequest(RTM_NEWNEIGH, _REPLACE, _to_vtep(index, mac, vtep), "writing an FDB entry")
 
 
-def stop_forwarding(index: int, mac: bytes, vtep: bytes) -> Change:
-    return Change(RTM_DELNEIGH, 0, _to_vtep(index, mac, vtep), "removing an FDB entry", errno.ENOENT)
+def stop_forwarding(index: int, mac: bytes, vtep: bytes) -> NetlinkRequest:
+    return NetlinkRequest(RTM_DELNEIGH, 0, _to_vtep(index, mac, vtep), "removing an FDB entry", errno.ENOENT)
 
 
-def forward_to_port(index: int, mac: bytes) -> Change:
+def forward_to_port(index: int, mac: bytes) -> NetlinkRequest:
     """A static entry of the bridge. With PERMANENT, packets would end at the bridge itself."""
     attrs = {"NDA_LLADDR": mac_text(mac)}
     payload = encode(ndmsg, attrs, family=AF_BRIDGE, ifindex=index, state=NOARP, flags=NTF_MASTER)
-    return Change(RTM_NEWNEIGH, _REPLACE, payload, "writing the bridge's entry of a port")
+    return NetlinkRequest(RTM_NEWNEIGH, _REPLACE, payload, "writing the bridge's entry of a port")
 
 
-def add_neighbour(index: int, address: bytes, mac: bytes) -> Change:
+def add_neighbour(index: int, address: bytes, mac: bytes) -> NetlinkRequest:
     """Replaces the address's earlier entry."""
-    return Change(
+    return NetlinkRequest(
         RTM_NEWNEIGH, _REPLACE, _neighbour(index, address, NDA_LLADDR=mac_text(mac)), "writing a neighbour"
     )
 
 
-def remove_neighbour(index: int, address: bytes) -> Change:
-    return Change(RTM_DELNEIGH, 0, _neighbour(index, address), "removing a neighbour", errno.ENOENT)
+def remove_neighbour(index: int, address: bytes) -> NetlinkRequest:
+    return NetlinkRequest(RTM_DELNEIGH, 0, _neighbour(index, address), "removing a neighbour", errno.ENOENT)
 
 
-def remove_entry(entry: Entry) -> Change:
+def remove_entry(entry: Entry) -> NetlinkRequest:
     """Removes exactly the entry that was read, whichever program made it."""
     found = decode(ndmsg, entry.raw)
     attrs = {f"NDA_{name}": value for name in _IDENTITY if (value := found.get_attr(name)) not in (None, "")}
     flags = NTF_MASTER if entry.of_bridge else found["flags"]
     payload = encode(ndmsg, attrs, family=found["family"], ifindex=entry.link, state=entry.state, flags=flags)
-    return Change(RTM_DELNEIGH, 0, payload, "removing an unexpected entry", errno.ENOENT)
+    return NetlinkRequest(RTM_DELNEIGH, 0, payload, "removing an unexpected entry", errno.ENOENT)
 
 
 def add_address(index: int, address: Interface) -> Call:

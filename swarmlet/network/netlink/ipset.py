@@ -18,7 +18,7 @@ from pyroute2.netlink import NETLINK_NETFILTER
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.netlink.rtnetlink import Change, Message, RouteSocket, decode, encode, nested
+from swarmlet.network.netlink.rtnetlink import Message, NetlinkRequest, RouteSocket, decode, encode, nested
 from swarmlet.network.virtual_services import Address, BalancerFailed
 
 _CREATE, _DESTROY, _LIST, _ADD, _DELETE, _TYPE = (
@@ -98,7 +98,7 @@ class IpSet(Generic[K]):
         options = {"IPSET_ATTR_CADT_FLAGS": ipset.IPSET_FLAG_WITH_SKBINFO, "IPSET_ATTR_MAXELEM": _ENTRIES_MAX}
         kind = {"TYPENAME": self._kind.name, "REVISION": self._kind.revision, "FAMILY": socket.AF_INET}
         payload = _message(_CREATE, SETNAME=self._name, DATA=nested(options), **kind)
-        self._apply([Change(_CREATE, 0, payload, "making it")])
+        self._apply([NetlinkRequest(_CREATE, 0, payload, "making it")])
 
     def change(self, gone: Collection[K], marks: Mapping[K, int]) -> None:
         """Removes entries, and adds others or changes their marks. Mark 0 leaves packets as they are."""
@@ -108,7 +108,7 @@ class IpSet(Generic[K]):
     def remove(self) -> None:
         """Removes the set, which no rule may refer to any more. Idempotent."""
         self._apply(
-            [Change(_DESTROY, 0, _message(_DESTROY, SETNAME=self._name), "removing it", errno.ENOENT)]
+            [NetlinkRequest(_DESTROY, 0, _message(_DESTROY, SETNAME=self._name), "removing it", errno.ENOENT)]
         )
 
     def _entries(self, part: bytes) -> Iterator[tuple[K, int]]:
@@ -117,7 +117,7 @@ class IpSet(Generic[K]):
             for entry in entries.get_attrs("IPSET_ATTR_DATA"):
                 yield self._kind.read(entry), entry.get_attr("IPSET_ATTR_SKBMARK", (0, 0))[0]
 
-    def _apply(self, changes: Sequence[Change]) -> None:
+    def _apply(self, changes: Sequence[NetlinkRequest]) -> None:
         if not changes:
             return
         try:
@@ -139,14 +139,16 @@ def _decoded(command: int, payload: bytes) -> Message:
 
 
 @lru_cache(_CACHED_MAX)
-def _entry_change(name: str, kind: Kind[K], key: K, mark: int | None) -> Change:
+def _entry_change(name: str, kind: Kind[K], key: K, mark: int | None) -> NetlinkRequest:
     """Returns the change that adds the entry or, without a mark, removes it."""
     entry = dict(kind.describe(key))
     if mark is None:
-        return Change(_DELETE, 0, _message(_DELETE, SETNAME=name, DATA=nested(entry)), f"taking {key} out")
+        return NetlinkRequest(
+            _DELETE, 0, _message(_DELETE, SETNAME=name, DATA=nested(entry)), f"taking {key} out"
+        )
     # With its mask: the bits of a packet's mark that it replaces.
     entry["IPSET_ATTR_SKBMARK"] = mark, _ALL_BITS if mark else 0
-    return Change(_ADD, 0, _message(_ADD, SETNAME=name, DATA=nested(entry)), f"putting {key} in")
+    return NetlinkRequest(_ADD, 0, _message(_ADD, SETNAME=name, DATA=nested(entry)), f"putting {key} in")
 
 
 def _describe_address(address: Address) -> dict[str, object]:

@@ -20,7 +20,7 @@ from pyroute2.netlink.generic import ipvs
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netlink.rtnetlink import (
-    Change,
+    NetlinkRequest,
     RouteSocket,
     attributes,
     decode,
@@ -206,7 +206,7 @@ class IpvsSocket:
 
     def run(self, commands: Iterable[Command]) -> None:
         """Runs all commands in this order, also those after a failed one; then raises BalancerFailed."""
-        changes = [Change(self._family, 0, command, "a change of IPVS") for command in commands]
+        changes = [NetlinkRequest(self._family, 0, command, "a change of IPVS") for command in commands]
         try:
             refusals = self._kernel.apply(changes)
         except OSError as error:

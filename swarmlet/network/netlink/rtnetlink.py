@@ -54,7 +54,7 @@ RequestProcessor.combined = property(lambda self: ChainMap(self, self.context), 
 nlmsg.target.own_parent = False
 
 
-class Change(NamedTuple):
+class NetlinkRequest(NamedTuple):
     """One message for the kernel."""
 
     kind: int
@@ -69,11 +69,11 @@ class Change(NamedTuple):
 
     def __repr__(self) -> str:
         # The payload may contain a key.
-        return f"Change({self.what!r})"
+        return f"NetlinkRequest({self.what!r})"
 
 
 class Call(NamedTuple):
-    """One change that a method of `IPRoute` makes; otherwise as `Change`."""
+    """One change that a method of `IPRoute` makes; otherwise as `NetlinkRequest`."""
 
     method: Callable[[IPRoute], object]
     what: str
@@ -81,7 +81,7 @@ class Call(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    change: Change | Call
+    change: NetlinkRequest | Call
     number: int
     """As errno."""
     text: str
@@ -114,7 +114,7 @@ class RouteSocket:
     def close(self) -> None:
         self._netlink.close()
 
-    def apply(self, changes: Iterable[Change | Call]) -> list[Refusal]:
+    def apply(self, changes: Iterable[NetlinkRequest | Call]) -> list[Refusal]:
         """Makes all changes in this order, also those after a refused one. Returns the refusals."""
         refusals: list[Refusal] = []
         for kind, alike in groupby(changes, key=type):
@@ -126,7 +126,7 @@ class RouteSocket:
                     refusals += self._batch(some[start : start + _BATCH_MAX])
         return refusals
 
-    def apply_together(self, changes: Sequence[Change]) -> list[Refusal]:
+    def apply_together(self, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
         """Applies the changes like `apply`, but in one datagram, as an nftables transaction requires."""
         size = sum(_HEADER_BYTES + len(change.payload) for change in changes)
         self._netlink.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, size + _DATAGRAM_BYTES_MAX)
@@ -143,7 +143,7 @@ class RouteSocket:
 
     def get(self, kind: int, payload: bytes) -> bytes | None:
         """The payload of the one object that a request selects; None if it does not exist."""
-        sent = self._send([Change(kind, 0, payload, "")])
+        sent = self._send([NetlinkRequest(kind, 0, payload, "")])
         header, data = next(self._replies(sent))
         if header["type"] != NLMSG_ERROR:
             return data
@@ -162,7 +162,7 @@ class RouteSocket:
                     refusals += _refusal(call, error.code, _reason(error.code, error.args[1]))
         return refusals
 
-    def _batch(self, changes: Sequence[Change]) -> list[Refusal]:
+    def _batch(self, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
         sent = self._send(changes)
         refusals: list[Refusal] = []
         with suppress(BlockingIOError):
@@ -175,7 +175,7 @@ class RouteSocket:
         """Returns the payloads of one dump, and whether nothing changed meanwhile."""
         found: list[bytes] = []
         whole = True
-        for header, data in self._replies(self._send([Change(kind, NLM_F_DUMP, payload, "")])):
+        for header, data in self._replies(self._send([NetlinkRequest(kind, NLM_F_DUMP, payload, "")])):
             if header["flags"] & NLM_F_DUMP_INTR:
                 whole = False
             if header["type"] in (NLMSG_DONE, NLMSG_ERROR):
@@ -186,13 +186,13 @@ class RouteSocket:
             found.append(data)
         return found, whole
 
-    def _send(self, changes: Sequence[Change]) -> dict[int, Change]:
+    def _send(self, changes: Sequence[NetlinkRequest]) -> dict[int, NetlinkRequest]:
         """Sends the changes, and returns them by sequence number."""
         sent = {next(self._sequence) & 0xFFFFFFFF: change for change in changes}
         self._netlink.send(b"".join(_request(change, sequence) for sequence, change in sent.items()))
         return sent
 
-    def _replies(self, sent: Mapping[int, Change]) -> Iterator[tuple[Mapping[str, int], bytes]]:
+    def _replies(self, sent: Mapping[int, NetlinkRequest]) -> Iterator[tuple[Mapping[str, int], bytes]]:
         """Headers and payloads. Raises BlockingIOError after the last."""
         while True:
             for reply in self._marshal.parse(self._netlink.recv(_DATAGRAM_BYTES_MAX)):
@@ -268,7 +268,7 @@ class _Undecoded(Marshal):  # type: ignore[misc]
         return {"header": header, "payload": data[offset + _HEADER_BYTES : offset + length]}
 
 
-def _request(change: Change, sequence: int) -> bytearray:
+def _request(change: NetlinkRequest, sequence: int) -> bytearray:
     message = _Request()
     message["header"].update(type=change.kind, flags=NLM_F_REQUEST | change.flags, sequence_number=sequence)
     message["payload"] = change.payload
@@ -290,5 +290,5 @@ def _reason(number: int, explanation: str | None) -> str:
     return f"{text} ({explanation})" if explanation and explanation != text else text
 
 
-def _refusal(change: Change | Call, number: int, text: str) -> list[Refusal]:
+def _refusal(change: NetlinkRequest | Call, number: int, text: str) -> list[Refusal]:
     return [] if number in (0, change.tolerated) else [Refusal(change, number, text)]

@@ -13,7 +13,7 @@ from socket import AF_INET, IPPROTO_ESP, IPPROTO_UDP
 
 from pyroute2.netlink import nla, nlmsg
 
-from swarmlet.network.netlink.rtnetlink import Change, Message, RouteSocket, decode, encode
+from swarmlet.network.netlink.rtnetlink import Message, NetlinkRequest, RouteSocket, decode, encode
 
 NETLINK_XFRM = 6
 
@@ -170,29 +170,29 @@ def list_policies(kernel: RouteSocket) -> list[tuple[Policy, bool]]:
     return [policy for policy in found if policy is not None]
 
 
-def add_state(state: State) -> Change:
+def add_state(state: State) -> NetlinkRequest:
     aead = {"name": ALGORITHM, "key_bits": len(state.key) * 8, "check_bits": CHECK_BITS, "key": state.key}
     settings = {"saddr": state.source.packed, "limits": _NEVER_ENDS, "reqid": REQUEST_ID, "mode": _TRANSPORT}
     payload = encode(StateInfo, {"XFRMA_ALG_AEAD": aead}, **_id(state), **settings)
-    return Change(_NEW_STATE, 0, payload, f"adding the key for {state}")
+    return NetlinkRequest(_NEW_STATE, 0, payload, f"adding the key for {state}")
 
 
-def remove_state(state: State) -> Change:
-    return Change(
+def remove_state(state: State) -> NetlinkRequest:
+    return NetlinkRequest(
         _REMOVE_STATE, 0, encode(StateId, **_id(state)), f"removing the key for {state}", errno.ESRCH
     )
 
 
-def set_policy(policy: Policy) -> Change:
+def set_policy(policy: Policy) -> NetlinkRequest:
     template = {"proto": IPPROTO_ESP, "family": AF_INET, "reqid": REQUEST_ID, "algorithms": _ANY_ALGORITHMS}
     settings = {"limits": _NEVER_ENDS, "priority": _PRIORITY, "action": _ALLOW}
     payload = encode(PolicyInfo, {"XFRMA_TMPL": template}, **_selector(policy), **settings)
-    return Change(_SET_POLICY, 0, payload, f"requiring encryption of {policy}")
+    return NetlinkRequest(_SET_POLICY, 0, payload, f"requiring encryption of {policy}")
 
 
-def remove_policy(policy: Policy) -> Change:
+def remove_policy(policy: Policy) -> NetlinkRequest:
     what = f"no longer requiring encryption of {policy}"
-    return Change(_REMOVE_POLICY, 0, encode(PolicyId, **_selector(policy)), what, errno.ENOENT)
+    return NetlinkRequest(_REMOVE_POLICY, 0, encode(PolicyId, **_selector(policy)), what, errno.ENOENT)
 
 
 def read_state(data: bytes) -> State | None:

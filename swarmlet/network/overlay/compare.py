@@ -11,7 +11,7 @@ from typing import NamedTuple
 from swarmlet.network.netlink import fdb, links
 from swarmlet.network.netlink.fdb import NOARP, PERMANENT, Entry, address_text, mac_text
 from swarmlet.network.netlink.links import Link, VxlanSettings
-from swarmlet.network.netlink.rtnetlink import Call, Change
+from swarmlet.network.netlink.rtnetlink import Call, NetlinkRequest
 from swarmlet.network.overlay_spec import Interface, OverlayPeer
 from swarmlet.network.virtual_services import Address
 
@@ -28,7 +28,7 @@ class Step(NamedTuple):
     """As in Repairs.drift."""
     text: str
     """What is wrong, as shown to users."""
-    change: Change | Call
+    change: NetlinkRequest | Call
     drift: bool
     """Whether another program has changed it since the last sync."""
     touched: str = ""
@@ -286,7 +286,7 @@ def address_steps(
     return extra + missing
 
 
-def changes_of(link: int, turn: EntryDiff) -> list[Change]:
+def changes_of(link: int, turn: EntryDiff) -> list[NetlinkRequest]:
     """The changes from the last sync to this one, without reading the kernel."""
     (forwarding, neighbours), (new_forwarding, new_neighbours) = turn
     return [

@@ -29,7 +29,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, WITHOUT_ENCRYPTION
 from swarmlet.network.netfilter.iptables import Iptables, Rules
 from swarmlet.network.netlink import namespaces, xfrm
-from swarmlet.network.netlink.rtnetlink import Change, RouteSocket
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket
 from swarmlet.network.netlink.xfrm import NETLINK_XFRM, Policy, State
 from swarmlet.network.overlay.network import failing_as
 from swarmlet.network.overlay_spec import (
@@ -77,7 +77,7 @@ class Step(NamedTuple):
     """As in Repairs.drift."""
     text: str
     """What is wrong, as shown to users."""
-    changes: Sequence[Change]
+    changes: Sequence[NetlinkRequest]
     drift: bool
 
 

@@ -22,7 +22,7 @@ from swarmlet.api.errors import NotFound
 from swarmlet.network.netlink import fdb, links
 from swarmlet.network.netlink.links import Link, VxlanSettings
 from swarmlet.network.netlink.namespaces import Namespace, hold, holds, is_sandbox, make, release
-from swarmlet.network.netlink.rtnetlink import Call, Change, Refusal, RouteSocket
+from swarmlet.network.netlink.rtnetlink import Call, NetlinkRequest, Refusal, RouteSocket
 from swarmlet.network.overlay import compare
 from swarmlet.network.overlay.compare import BRIDGE, DEVICE_MTU, PORT_PREFIX, VXLAN, Entries, Step
 from swarmlet.network.overlay_spec import (
@@ -137,7 +137,7 @@ class OverlayNetwork(LinkNamespace):
             if port is None:
                 port = self._make_port(name, mac, mtu)
             # Also for an existing pair: the call that made it may not have got this far.
-            settings: list[Change | Call] = [
+            settings: list[NetlinkRequest | Call] = [
                 # So that users recognize it in `ip link`.
                 links.set_alias(port, f"{mac} {IPv4Address(_packed(mac)[2:])}"),
                 links.set_port(port, flooding=False),
@@ -296,10 +296,10 @@ class OverlayNetwork(LinkNamespace):
     def _other_end(self, name: str) -> Link | None:
         return self._host.call(lambda: links.find_link(self._host.kernel, name=name))
 
-    def _do(self, changes: Sequence[Change | Call]) -> None:
+    def _do(self, changes: Sequence[NetlinkRequest | Call]) -> None:
         self._check(self.kernel.apply(changes))
 
-    def _do_on_host(self, changes: Sequence[Change | Call]) -> None:
+    def _do_on_host(self, changes: Sequence[NetlinkRequest | Call]) -> None:
         self._check(self._host.call(lambda: self._host.kernel.apply(changes)))
 
     def _check(self, refusals: Sequence[Refusal]) -> None:

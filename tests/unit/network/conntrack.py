@@ -12,7 +12,7 @@ import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import nfct_msg
 
 from swarmlet.network.netlink import conntrack
-from swarmlet.network.netlink.rtnetlink import Change, Refusal, decode, encode, nested
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, Refusal, decode, encode, nested
 
 CLIENT, CLIENT6 = "192.0.2.7", "2001:db8::7"
 
@@ -56,7 +56,7 @@ class Conntrack:
         version = {socket.AF_INET: 4, socket.AF_INET6: 6}[socket.AddressFamily(payload[0])]
         return [flow.entry for flow in self.there if ip_address(flow.asked).version == version]
 
-    def apply(self, changes: Sequence[Change]) -> list[Refusal]:
+    def apply(self, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
         gone = [_original(change.payload) for change in changes]
         self.there = {flow for flow in self.there if _original(flow.entry) not in gone}
         return []

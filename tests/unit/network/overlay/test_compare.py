@@ -11,7 +11,7 @@ from pyroute2.netlink.rtnl import RTM_NEWNEIGH
 
 from swarmlet.network.netlink import fdb
 from swarmlet.network.netlink.fdb import NOARP, PERMANENT, Entry
-from swarmlet.network.netlink.rtnetlink import Change, attributes
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, attributes
 from swarmlet.network.overlay.compare import (
     changes_of,
     diff_peers,
@@ -44,7 +44,7 @@ peers = some.frozensets(
 )
 
 
-def kernel_forwarding(table: Table, changes: Iterable[Change]) -> Table:
+def kernel_forwarding(table: Table, changes: Iterable[NetlinkRequest]) -> Table:
     """What the kernel would have of a VXLAN device's entries then."""
     after = {mac: list(vteps) for mac, vteps in table.items()}
     for change in changes:
@@ -58,7 +58,7 @@ def kernel_forwarding(table: Table, changes: Iterable[Change]) -> Table:
     return {mac: vteps for mac, vteps in after.items() if vteps}
 
 
-def kernel_neighbours(table: Mapping[bytes, bytes], changes: Iterable[Change]) -> dict[bytes, bytes]:
+def kernel_neighbours(table: Mapping[bytes, bytes], changes: Iterable[NetlinkRequest]) -> dict[bytes, bytes]:
     after = dict(table)
     for change in changes:
         found = attributes(change.payload, 12)
@@ -159,5 +159,5 @@ def test_an_entry_that_the_kernel_may_forget_is_written_again() -> None:
     assert forgotten[-1].change == fdb.forward_to_vtep(LINK, mac, vtep)
 
 
-def _is_fdb(change: Change) -> bool:
+def _is_fdb(change: NetlinkRequest) -> bool:
     return change.payload[0] == 7

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from swarmlet.api import pb
 from swarmlet.manager.overlaykeys import rotated
 from swarmlet.network.netlink import xfrm
-from swarmlet.network.netlink.rtnetlink import Change
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest
 from swarmlet.network.netlink.xfrm import Policy, State
 from swarmlet.network.overlay.encryption import (
     DesiredStates,
@@ -52,7 +52,7 @@ class Kernel:
     def __init__(self) -> None:
         self.states: dict[tuple[IPv4Address, int], State] = {}
 
-    def do(self, change: Change) -> None:
+    def do(self, change: NetlinkRequest) -> None:
         if change.kind == NEW_STATE:
             state = xfrm.read_state(change.payload)
             assert state is not None and (state.destination, state.spi) not in self.states
