@@ -28,7 +28,7 @@ from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import configs_in_use, plan_edit
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import DeploymentPlan
-from swarmlet.stack.preview import Change, preview_plan
+from swarmlet.stack.preview import PreviewedChange, preview_plan
 from swarmlet.stack.report import describe_tasks, describe_unplaced, headline, shown_settings, warnings_of
 from swarmlet.stack.state import Cluster, State, read_state
 from swarmlet.util.diff import difference
@@ -129,7 +129,7 @@ def _no_file(path: Path) -> NoReturn:
     raise PermissionError(1, "files cannot be read from a page; write the file's content under `content`")
 
 
-def _change_row(change: Change) -> Row:
+def _change_row(change: PreviewedChange) -> Row:
     return {
         "action": change.action,
         "title": headline(change),

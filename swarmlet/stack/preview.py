@@ -35,7 +35,7 @@ _CREDENTIALS: Final = Difference("RegistryAuth", is_hidden=True)
 
 
 @dataclass
-class Change:
+class PreviewedChange:
     action: str
     kind: str
     """One of "network", "secret", "config", "service" and "router"."""
@@ -53,7 +53,7 @@ class Change:
 
 @dataclass
 class Preview:
-    changes: list[Change]
+    changes: list[PreviewedChange]
     warnings: list[str]
     losses: Sequence[pb.Loss] = ()
 
@@ -81,7 +81,7 @@ async def preview_plan(
         targets.append(_Target(change.current, change.requested, after, is_rollback=bool(change.revision)))
     preview = await _of_services(cluster, targets, state, plan.networks)
     preview.changes[:0] = [
-        *(Change(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),
+        *(PreviewedChange(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),
         *map(_of_payload, plan.payloads),
     ]
     preview.warnings[:0] = plan.warnings
@@ -129,16 +129,16 @@ async def _of_one(cluster: Cluster, target: _Target, state: State) -> Preview:
 # ---- secrets and configs
 
 
-def _of_payload(payload: PayloadChange) -> Change:
+def _of_payload(payload: PayloadChange) -> PreviewedChange:
     spec, current = payload.spec, payload.current
     if current is None:
         settings = [each for each in differences(None, spec) if not each.is_hidden]
-        return Change(CREATE, payload.kind, spec.name, settings)
+        return PreviewedChange(CREATE, payload.kind, spec.name, settings)
     before = deepcopy(current.spec)
     if not payload.has_new_data:
         # No read returns the data of a secret.
         before.data = spec.data
-    change = Change(UPDATE, payload.kind, spec.name, differences(before, spec))
+    change = PreviewedChange(UPDATE, payload.kind, spec.name, differences(before, spec))
     if current.changed_outside_stack:
         change.settings.append(Difference("ChangedOutsideStack", old=True, new=False))
     # Nobody has declared a mounted file a config: it may be a key, or have passwords.
@@ -158,7 +158,7 @@ def _changed_lines(before: bytes, after: bytes) -> list[str]:
         return []
 
 
-def _redact(changes: Iterable[Change], redaction: Redaction) -> None:
+def _redact(changes: Iterable[PreviewedChange], redaction: Redaction) -> None:
     for change in changes:
         change.settings = redaction.settings(change.settings)
         if change.lines:
@@ -197,19 +197,19 @@ async def _of_services(
     return Preview(changes, list(dict.fromkeys(warnings)))
 
 
-def _of_service(target: _Target, networks: Mapping[str, str]) -> Change:
+def _of_service(target: _Target, networks: Mapping[str, str]) -> PreviewedChange:
     """Returns the change of one service; without an action if nothing happens to it."""
     current, spec = target.current, target.spec
     if spec is None:
         assert current is not None
-        return Change(REMOVE, "service", current.spec.name)
+        return PreviewedChange(REMOVE, "service", current.spec.name)
     before = None if current is None else _readable(current.spec, networks)
     settings = differences(before, _readable(spec, networks))
     if current is None or settings:
-        return Change(
+        return PreviewedChange(
             CREATE if current is None else UPDATE, "service", spec.name, settings, after=target.after
         )
-    return Change(RESUME if is_paused(current) else "", "service", spec.name, after=target.after)
+    return PreviewedChange(RESUME if is_paused(current) else "", "service", spec.name, after=target.after)
 
 
 def _readable(stored: pb.ServiceSpec, networks: Mapping[str, str]) -> pb.ServiceSpec:
@@ -252,7 +252,9 @@ async def _ask_manager(
     ]
 
 
-async def _add_tasks(cluster: Cluster, found: Sequence[tuple[_Target, Change]], state: State) -> None:
+async def _add_tasks(
+    cluster: Cluster, found: Sequence[tuple[_Target, PreviewedChange]], state: State
+) -> None:
     nodes = {node.id: node for node in state.nodes or (await cluster("list_nodes")).nodes}
     tasks: dict[str, list[pb.Task]] = {t.current.id: [] for t, _ in found if t.current is not None}
     if tasks:
@@ -267,7 +269,7 @@ async def _add_tasks(cluster: Cluster, found: Sequence[tuple[_Target, Change]], 
             add_gates(change.tasks, target.current, target.spec)
 
 
-async def _of_router(cluster: Cluster, targets: Sequence[_Target]) -> list[Change]:
+async def _of_router(cluster: Cluster, targets: Sequence[_Target]) -> list[PreviewedChange]:
     """The swarm creates the router's service with the first route, and removes it with the last."""
     had = {t.current.id for t in targets if t.current is not None and t.current.spec.endpoint_spec.routes}
     will_have = any(target.spec is not None and target.spec.endpoint_spec.routes for target in targets)
@@ -277,4 +279,4 @@ async def _of_router(cluster: Cluster, targets: Sequence[_Target]) -> list[Chang
         s.spec.endpoint_spec.routes and s.id not in had for s in (await cluster("list_services")).services
     ):
         return []
-    return [Change(CREATE if will_have else REMOVE, "router", ROUTER_NAME)]
+    return [PreviewedChange(CREATE if will_have else REMOVE, "router", ROUTER_NAME)]

@@ -11,7 +11,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.control.difference import Difference
 from swarmlet.rules.losses import describe_loss
-from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Change, Preview
+from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Preview, PreviewedChange
 
 _SIGNS: Final = {CREATE: "+", UPDATE: "~", RESUME: "~", REMOVE: "-"}
 _IMAGE: Final = "TaskTemplate.ContainerSpec.Image"
@@ -50,7 +50,7 @@ def warnings_of(preview: Preview) -> list[str]:
     return [*map(describe_loss, preview.losses), *preview.warnings]
 
 
-def headline(change: Change) -> str:
+def headline(change: PreviewedChange) -> str:
     after = change.after
     once = f", once {' and '.join(after)} {'is' if len(after) == 1 else 'are'} up" if after else ""
     if change.action == RESUME:
@@ -58,7 +58,7 @@ def headline(change: Change) -> str:
     return f"{change.action} {change.kind} {change.name}{once}"
 
 
-def shown_settings(change: Change) -> list[Difference]:
+def shown_settings(change: PreviewedChange) -> list[Difference]:
     if change.action == CREATE:
         return [each for each in change.settings if each.path.startswith(_SUMMARY)]
     # A stack's label only repeats the image.
@@ -66,7 +66,7 @@ def shown_settings(change: Change) -> list[Difference]:
     return [each for each in change.settings if each.path != repeated]
 
 
-def describe_tasks(change: Change) -> str:
+def describe_tasks(change: PreviewedChange) -> str:
     if change.tasks is None:
         return ""
     counts = _counts(change)
@@ -77,19 +77,19 @@ def describe_tasks(change: Change) -> str:
     return f"Tasks: {', '.join(f'{n} {word.lower()}' for word, n in counts.items() if n)}{gates}"
 
 
-def describe_unplaced(change: Change) -> Iterator[str]:
+def describe_unplaced(change: PreviewedChange) -> Iterator[str]:
     for each in change.unplaced or ():
         tasks = {0: "It", 1: "1 task"}.get(each.tasks, f"{each.tasks} tasks")
         yield f"{tasks} would find no node: {each.reason}"
 
 
-def _settings(change: Change) -> Iterator[str]:
+def _settings(change: PreviewedChange) -> Iterator[str]:
     for each in shown_settings(change):
         is_new = change.action == CREATE and not each.is_hidden
         yield f"{each.path}: {each.text_of(each.new)}" if is_new else str(each)
 
 
-def _counts(change: Change) -> dict[str, int]:
+def _counts(change: PreviewedChange) -> dict[str, int]:
     tasks = change.tasks
     assert tasks is not None
     return {
@@ -100,7 +100,7 @@ def _counts(change: Change) -> dict[str, int]:
     }
 
 
-def _change(change: Change) -> dict[str, Any]:
+def _change(change: PreviewedChange) -> dict[str, Any]:
     found: dict[str, Any] = {
         "Action": change.action,
         "Kind": change.kind,

@@ -29,7 +29,7 @@ from swarmlet.compose.output import write
 from swarmlet.compose.project import Source, read
 from swarmlet.compose.validation import validate
 from swarmlet.rules.routes.router import ROUTER_NAME
-from swarmlet.stack.preview import NEW_VERSION, Change
+from swarmlet.stack.preview import NEW_VERSION, PreviewedChange
 from tests.builders import GIB, a_config, a_network, a_node, a_secret
 from tests.unit.stack.edits import edit
 from tests.unit.stack.swarm import Swarm
@@ -151,7 +151,7 @@ def _wanted(swarm: Swarm) -> dict[str, set[str]]:
     return {s.spec.name: {task.id for task in swarm.wanted(s.spec.name)} for s in swarm.view.services}
 
 
-def _compare_settings(change: Change, before: Any, after: Any) -> None:
+def _compare_settings(change: PreviewedChange, before: Any, after: Any) -> None:
     """Against the stored JSON, down to its lists and maps."""
     differing = dict(_differing(before, after, ""))
     named = {re.split(r"[\[ ]", each.path)[0] for each in change.settings} | (
@@ -179,7 +179,9 @@ def _differing(before: Any, after: Any, path: str) -> Any:
         yield path, (before, after)
 
 
-def _compare_tasks(swarm: Swarm, change: Change, old: set[str], new: set[str], counts: Counter[str]) -> bool:
+def _compare_tasks(
+    swarm: Swarm, change: PreviewedChange, old: set[str], new: set[str], counts: Counter[str]
+) -> bool:
     tasks = change.tasks
     assert tasks is not None and change.unplaced is not None
     service = swarm.view.services.by_name(change.name)
