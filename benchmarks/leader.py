@@ -33,7 +33,7 @@ from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
 from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Transaction
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 LEADER = "leader"
 SETTINGS = RaftSettings(election_seconds_min=30.0, election_seconds_max=60.0)
@@ -207,7 +207,7 @@ def _free_port() -> int:
             return port
 
 
-def _went_down(change: Change) -> bool:
+def _went_down(change: ObjectChange) -> bool:
     was = change.old.status.state if isinstance(change.old, pb.Node) else pb.NODE_STATE_DOWN
     return isinstance(change.new, pb.Node) and was != change.new.status.state == pb.NODE_STATE_DOWN
 

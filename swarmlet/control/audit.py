@@ -29,7 +29,7 @@ from swarmlet.control.resources.revisions import new_revisions
 from swarmlet.store.authors import CLIENTS, acting_as, current_author
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, Tables, unwrap
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 TEXT_LENGTH_MAX: Final = 400
 """Of each text in a record. An image's name with its digest is shorter."""
@@ -170,7 +170,7 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         value = unwrap(written.object)
         author = transaction.author_of(value)
         new = None if written.kind == pb.CHANGE_KIND_DELETE else value
-        change = Change(written.kind, 0, view.table_for(value).get(value.id), new)
+        change = ObjectChange(written.kind, 0, view.table_for(value).get(value.id), new)
         details = {}
         if isinstance(new, pb.Service):
             revisions = new_revisions(view, new, author, call.request if call else None)
@@ -194,7 +194,7 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         _add_record(entry, event, call.author, call)
 
 
-def _events_of(change: Change) -> list[pb.Event]:
+def _events_of(change: ObjectChange) -> list[pb.Event]:
     try:
         return list(events_of(change)) if is_event(change) else []
     except Exception:

@@ -12,7 +12,7 @@ from swarmlet.control.filters import Wanted, has_labels, has_prefix
 from swarmlet.rules.routes.certificates import served_content
 from swarmlet.rules.volumes import volume_names
 from swarmlet.store.tables import StoredObject, kind_of
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 ACTIONS = {
     pb.CHANGE_KIND_CREATE: "create",
@@ -29,7 +29,7 @@ FILTERS = frozenset({"type", "event", "scope", "label", "image", AUTHOR, *_BY_NA
 _LABEL = "com.docker.swarm."
 
 
-def is_event(change: Change) -> bool:
+def is_event(change: ObjectChange) -> bool:
     """Whether users see the change: not if the cluster only updates its own records."""
     new, old = change.new, change.old
     if isinstance(change.current, (pb.Cluster, pb.FollowedTag, pb.PushedImage)):
@@ -43,7 +43,7 @@ def is_event(change: Change) -> bool:
     return old is None or new is None or bool(_difference(old, new)) or old.spec != new.spec
 
 
-def without_data(change: Change) -> Change:
+def without_data(change: ObjectChange) -> ObjectChange:
     """The change without the data of secrets, configs and certificates, which must not stay in memory."""
     if not isinstance(change.current, (pb.Secret, pb.Config, pb.Certificate)):
         return change
@@ -60,7 +60,7 @@ def _metadata_only(value: StoredObject | None) -> StoredObject | None:
     return plate
 
 
-def events_of(change: Change) -> Iterator[pb.Event]:
+def events_of(change: ObjectChange) -> Iterator[pb.Event]:
     """The change's events, in order; a report of a task may stand for several."""
     value = change.current
     if isinstance(value, pb.VolumeClaim):
@@ -128,7 +128,7 @@ def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:
     return any(has_prefix(text, references) for text in known if text)
 
 
-def _event(change: Change, kind: str, action: str, actor_id: str) -> pb.Event:
+def _event(change: ObjectChange, kind: str, action: str, actor_id: str) -> pb.Event:
     return pb.Event(type=kind, action=action, actor_id=actor_id, time=change.time, index=change.index)
 
 
@@ -143,7 +143,7 @@ def without_labels(event: pb.Event) -> dict[str, str]:
     }
 
 
-def _leaves_volumes(change: Change) -> bool:
+def _leaves_volumes(change: ObjectChange) -> bool:
     """Whether a task has just been assigned to another node than the one with its sticky volumes."""
     new = change.new
     return isinstance(new, pb.Task) and bool(new.left_volumes_on) and change.differs(lambda t: t.node_id)

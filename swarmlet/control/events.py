@@ -23,7 +23,7 @@ from swarmlet.control.event_mapping import FILTERS, events_of, is_event, is_want
 from swarmlet.control.filters import read_filters
 from swarmlet.store.history import Record
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 CHANGES_KEPT = 1_000
 EVENTS_PER_PAGE = 300
@@ -39,13 +39,13 @@ class EventLog:
     def __init__(self, store: Store, *, now: Callable[[], datetime]) -> None:
         self._store = store
         self._now = now
-        self._changes: deque[Change] = deque()
+        self._changes: deque[ObjectChange] = deque()
         self._forgotten = 0
         """The index up to which events may be missing."""
         self._updates = asyncio.Event()
         store.listen(self)
 
-    def offer(self, changes: Iterable[Change]) -> None:
+    def offer(self, changes: Iterable[ObjectChange]) -> None:
         is_recorded = self._store.view.history.last_index == self._store.applied_index
         noted = [
             without_data(change)
@@ -100,7 +100,7 @@ class EventLog:
                     wait_seconds = None if left is None else min(left, WAIT_SECONDS_MAX)
                     await asyncio.wait_for(updates.wait(), wait_seconds)
 
-    def _changes_after(self, index: int) -> list[Change]:
+    def _changes_after(self, index: int) -> list[ObjectChange]:
         return list(takewhile(lambda change: change.index > index, reversed(self._changes)))[::-1]
 
     def _wake(self) -> None:
@@ -108,7 +108,7 @@ class EventLog:
         updates.set()
 
 
-def _pages(records: list[Record], changes: list[Change]) -> Iterator[list[pb.Event]]:
+def _pages(records: list[Record], changes: list[ObjectChange]) -> Iterator[list[pb.Event]]:
     """Yields pages with the events of records and changes, in the order of the log.
 
     Those of one index are on one page.

@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.manager.reconcile import ClusterController, Step
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
 def feature_level(known: int = FEATURE_LEVEL) -> ClusterController:
@@ -24,7 +24,7 @@ def feature_level(known: int = FEATURE_LEVEL) -> ClusterController:
     return ClusterController("feature-level", _concerns, partial(_due, known))
 
 
-def _concerns(change: Change) -> bool:
+def _concerns(change: ObjectChange) -> bool:
     is_first = change.old is None and isinstance(change.new, pb.Cluster)
     return is_first or change.differs(_level_of)
 

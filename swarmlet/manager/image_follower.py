@@ -43,7 +43,7 @@ from swarmlet.store.following import (
 )
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.task_set import TaskSet
 
 CheckTag = Callable[[str, Sequence[bytes], str], Awaitable[TagCheck]]
@@ -273,7 +273,7 @@ def _registry_of(name: str) -> str:
     return ImageReference.parse(name).host
 
 
-def _is_relevant(change: Change) -> bool:
+def _is_relevant(change: ObjectChange) -> bool:
     if isinstance(change.current, pb.Cluster):
         return change.differs(lambda cluster: cluster.HasField("recovery"))
     return isinstance(change.current, pb.FollowedTag) or any(

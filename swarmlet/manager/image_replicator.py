@@ -24,7 +24,7 @@ from swarmlet.control.operations.pushed_images import ImageTransfers, candidates
 from swarmlet.rules.disks import thresholds, used_percent
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.task_set import TaskSet, first_of
 
 KEEP_NEWEST = timedelta(days=7)
@@ -169,7 +169,7 @@ def _forget_refusals(image_id: str, tx: Transaction) -> None:
                 del changed.refused_copies[node_id]
 
 
-def _is_relevant(change: Change) -> bool:
+def _is_relevant(change: ObjectChange) -> bool:
     value = change.current
     if isinstance(value, pb.Task):
         return is_pushed(value.spec.container_spec.image) and _is_preparing(value)

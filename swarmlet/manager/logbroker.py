@@ -28,7 +28,7 @@ from swarmlet.control.logs import LogSubject
 from swarmlet.manager.dispatcher.sessions import Sessions
 from swarmlet.manager.dispatcher.validation import check_log_batch
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import ObjectChange, WatchOverflow
 from swarmlet.util.task_set import cancel
 
 QUEUE_BATCHES_MAX = 64
@@ -142,7 +142,7 @@ class LogBroker:
     def _tasks(self, subject: LogSubject) -> list[pb.Task]:
         return [task for task in subject.tasks(self.store.view) if _may_have_logs(task)]
 
-    def _changed_tasks(self, subject: LogSubject, changes: Iterable[Change]) -> list[pb.Task]:
+    def _changed_tasks(self, subject: LogSubject, changes: Iterable[ObjectChange]) -> list[pb.Task]:
         """Those of `_tasks` that may be new: a service can have thousands, of which few change at once."""
         changed = [change.current for change in changes]
         if any(isinstance(each, pb.Service) for each in changed):

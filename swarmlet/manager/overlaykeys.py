@@ -21,14 +21,14 @@ from datetime import UTC, datetime, timedelta
 from swarmlet.api import networks, pb
 from swarmlet.manager.reconcile import ClusterController, Step
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 ROTATION = timedelta(hours=12)
 KEYS_MAX = 3
 SECRET_BYTES = 32
 
 
-def _concerns(change: Change) -> bool:
+def _concerns(change: ObjectChange) -> bool:
     match change.current:
         case pb.Network() as network:
             return networks.is_encrypted(network)

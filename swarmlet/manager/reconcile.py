@@ -25,7 +25,7 @@ from swarmlet.api.errors import AlreadyExists, Conflict, NotFound, SwarmletError
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.histogram import Histogram
 
 PAUSE_SECONDS = 0.005
@@ -79,7 +79,7 @@ class ReconcilePlan:
 class Controller(Protocol):
     name: str
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         """The keys whose plan this change may affect. Cost must follow the change, not the cluster."""
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
@@ -101,12 +101,12 @@ class ClusterController:
     """A controller that changes only the cluster object, in steps. Its one key is "cluster"."""
 
     name: str
-    concerns: Callable[[Change], bool]
+    concerns: Callable[[ObjectChange], bool]
     """Whether a change may affect what is due."""
     due: Callable[[pb.Cluster, Tables, datetime], Step | datetime | None]
     """The step that is due, or the time when one will be."""
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         return ["cluster"] if self.concerns(change) else []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
@@ -161,7 +161,7 @@ class ReconcileLoop:
         with self._store.listening(self), acting_as(controller(self.name)):
             await self._plan_forever()
 
-    def offer(self, changes: Iterable[Change]) -> None:
+    def offer(self, changes: Iterable[ObjectChange]) -> None:
         """Queues the keys that the changes affect, and wakes the loop if there are any."""
         self._add(chain.from_iterable(map(self._controller.keys, changes)))
 

@@ -38,7 +38,7 @@ from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.departure import REPORT_DELAY, describe_silence
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 RETURN_WINDOW = timedelta(minutes=1)
 """How long after its node went down a task takes its place back from a stand-in that runs."""
@@ -55,7 +55,7 @@ class ReturningTasks:
 
     name = "returning-tasks"
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
             case pb.Task() as task if task.may_return or change.differs(_stand_in_progress):
                 return [task.service_id]

@@ -12,10 +12,10 @@ from swarmlet.api import pb
 from swarmlet.ca import rotation
 from swarmlet.manager.reconcile import ClusterController, Step
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
-def _concerns(change: Change) -> bool:
+def _concerns(change: ObjectChange) -> bool:
     if isinstance(change.current, pb.Node):
         return change.differs(lambda node: node.description.tls_info)
     return isinstance(change.current, pb.Cluster)

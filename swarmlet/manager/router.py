@@ -14,7 +14,7 @@ from swarmlet.rules.routes.traffic import traffic_arguments
 from swarmlet.store.routes import changes_routes, router_service
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 _KEY = "router"
 _SECOND_NS = 10**9
@@ -38,7 +38,7 @@ _ARGUMENTS = (
 class RouterController:
     name = "router"
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
             case pb.Service() as service if service.spec.name == router.ROUTER_NAME or changes_routes(change):
                 return [_KEY]

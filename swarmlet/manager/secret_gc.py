@@ -15,13 +15,13 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, kind_of
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
 class SecretGarbageCollector:
     name = "old-versions"
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
             case pb.Service() if _may_drop_revisions(change.old, change.new):
                 # What those referred to is no longer known.

@@ -41,7 +41,7 @@ from swarmlet.store.volumes import (
     writers_of,
     written_copies,
 )
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
 class VolumeClaims:
@@ -49,7 +49,7 @@ class VolumeClaims:
 
     name = "volume-claims"
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match value := change.current:
             case pb.VolumeClaim():
                 return [value.spec.name]

@@ -22,7 +22,7 @@ from swarmlet.rules.volumes import is_moving, reported_mark
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import can_mark, nodes_of_pending
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 RETRY_SECONDS = 2.0
 
@@ -43,7 +43,7 @@ async def reconcile_marks(store: Store, agents: AgentCaller) -> None:
             await watcher.changed(RETRY_SECONDS if calls or settled else None)
 
 
-def _is_relevant(change: Change) -> bool:
+def _is_relevant(change: ObjectChange) -> bool:
     if isinstance(change.current, pb.Node):
         return change.differs(lambda n: (n.status.state, n.description.volumes, n.description.feature_level))
     return isinstance(change.current, pb.VolumeClaim) and not is_moving(change.current)

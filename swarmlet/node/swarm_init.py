@@ -30,7 +30,7 @@ from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 LEADER_SECONDS = 20.0
 USABLE_TIMEOUT_SECONDS = 5.0
@@ -191,5 +191,5 @@ def _is_usable(view: Tables, node_id: str) -> bool:
     return is_known and view.networks.count("ingress", True) > 0
 
 
-def _is_awaited(change: Change) -> bool:
+def _is_awaited(change: ObjectChange) -> bool:
     return isinstance(change.current, (pb.Network, pb.Node))

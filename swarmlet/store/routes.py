@@ -10,7 +10,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.rules.routes.spec import route_name, target_ports, wildcard_of
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
 class ServiceRoute(NamedTuple):
@@ -40,7 +40,7 @@ def route_for(host: str, path: str, by_name: Mapping[str, pb.Route]) -> pb.Route
     return next(filter(None, map(by_name.get, names)), None)
 
 
-def changes_routes(change: Change) -> bool:
+def changes_routes(change: ObjectChange) -> bool:
     """Whether a service has gained or lost a route."""
     return isinstance(change.current, pb.Service) and _routes_of(change.old) != _routes_of(change.new)
 

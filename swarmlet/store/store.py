@@ -28,7 +28,7 @@ from swarmlet.store.tables import REFERENCES, StoredObject, Table, Tables, copy_
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.transaction import CHANGES_MAX, Unit
 from swarmlet.store.transaction import Transaction as Transaction  # for callers of `update` and `batch`
-from swarmlet.store.watch import Change, ChangeFilter, Listener, Watcher
+from swarmlet.store.watch import ChangeFilter, Listener, ObjectChange, Watcher
 
 OPERATIONS_REMEMBERED = 10_000
 """How many operation ids are kept to recognise a repeated one."""
@@ -339,16 +339,16 @@ class Store:
                 if node_id not in ("", old.node_id) and node_id not in added and nodes.get(node_id) is None:
                     raise Conflict(f"node {node_id} no longer exists")
 
-    def _apply_write(self, index: int, time: Timestamp, write: _Write) -> Change:
+    def _apply_write(self, index: int, time: Timestamp, write: _Write) -> ObjectChange:
         if write.kind == pb.CHANGE_KIND_DELETE:
-            return Change(write.kind, index, write.table.remove(write.id), None, time)
+            return ObjectChange(write.kind, index, write.table.remove(write.id), None, time)
         # A part of a message would keep the whole message in memory.
         value = copy_of(write.value)
         value.version.index = index
         value.created_at.CopyFrom(time if write.old is None else write.old.created_at)
         value.updated_at.CopyFrom(time)
         write.table.put(value)
-        return Change(write.kind, index, write.old, value, time)
+        return ObjectChange(write.kind, index, write.old, value, time)
 
     def _remember(self, operation_id: str, index: int) -> None:
         if not operation_id:

@@ -21,7 +21,7 @@ QUEUE_CHANGES_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ObjectChange:
     """One object's change. `old` is None for a create, `new` for a delete."""
 
     kind: pb.ChangeKind.ValueType
@@ -45,13 +45,13 @@ class Change:
         return old != (None if self.new is None else facts(self.new))
 
 
-ChangeFilter = Callable[[Change], bool]
+ChangeFilter = Callable[[ObjectChange], bool]
 
 
 class Listener(Protocol):
     """Called at once, while the change is being applied: must not wait."""
 
-    def offer(self, changes: Iterable[Change]) -> None:
+    def offer(self, changes: Iterable[ObjectChange]) -> None:
         """Receives the changes of one transaction. If this raises, `overflow` is called."""
 
     def overflow(self) -> None:
@@ -67,11 +67,11 @@ class Watcher:
 
     def __init__(self, desired: ChangeFilter | None) -> None:
         self._wanted = desired
-        self._pending: list[Change] = []
+        self._pending: list[ObjectChange] = []
         self._overflowed = False
         self._ready = asyncio.Event()
 
-    async def next(self) -> list[Change]:
+    async def next(self) -> list[ObjectChange]:
         """All changes since the last call, at least one. Raises WatchOverflow once after a loss."""
         await self._ready.wait()
         self._ready.clear()
@@ -88,7 +88,7 @@ class Watcher:
             async with asyncio.timeout(timeout_seconds):
                 await self.next()
 
-    def offer(self, changes: Iterable[Change]) -> None:
+    def offer(self, changes: Iterable[ObjectChange]) -> None:
         """Queues what is wanted."""
         if self._overflowed:
             return

@@ -35,7 +35,7 @@ from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.task_set import first_of
 
 RUNS_MAX = 256
@@ -165,7 +165,7 @@ class Runs:
         view, clock = self._store.view, asyncio.get_running_loop().time
         deadline = clock() + NO_NODE_SECONDS
 
-        def concerns(change: Change) -> bool:
+        def concerns(change: ObjectChange) -> bool:
             return isinstance(change.current, pb.Node) or change.current.id == task_id
 
         with self._store.watching(concerns) as watcher:
@@ -263,7 +263,7 @@ def _exit_code_of(error: str) -> int | None:
     return next((code for words, code in _EXIT_CODES.items() if re.search(words, error)), None)
 
 
-def _is_new_run(change: Change) -> bool:
+def _is_new_run(change: ObjectChange) -> bool:
     """Whether the change creates a task of `service run`.
 
     Its client may have gone while it was being stored.

@@ -16,7 +16,7 @@ from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import complete_call, inspect_volume
 from swarmlet.rules.backups.layout import TEMPORARY_SUFFIXES
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.locks import Locks
 
 UNUSED_TIMEOUT_SECONDS = 120.0
@@ -100,5 +100,5 @@ def _is_scratch(name: str) -> bool:
     return name.endswith(TEMPORARY_SUFFIXES)
 
 
-def _reports_scratch(change: Change) -> bool:
+def _reports_scratch(change: ObjectChange) -> bool:
     return isinstance(change.new, pb.Node) and any(map(_is_scratch, change.new.description.volumes.names))

@@ -33,7 +33,7 @@ from swarmlet.manager.allocator.subnets import allocated_network
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 NODES_PER_EDIT_MAX = 100
 REQUEUE_NODE = timedelta(seconds=5)
@@ -48,7 +48,7 @@ _SUBNETS = ("subnets", "")
 class Allocator:
     name = "allocator"
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
             case pb.Task() as task:
                 if change.new is not None and task.status.state == pb.TASK_STATE_NEW:
@@ -128,7 +128,7 @@ class Allocator:
 # ---- what a change affects
 
 
-def _freed_by_task(change: Change) -> Iterator[Key]:
+def _freed_by_task(change: ObjectChange) -> Iterator[Key]:
     old, new = change.old, change.new
     if not isinstance(old, pb.Task) or not old.networks_attachments or is_terminal(old.status.state):
         return
@@ -142,7 +142,7 @@ def _is_needed(task: pb.Task) -> tuple[bool, bool]:
     return is_desired_up(task), task.may_return
 
 
-def _freed_by_service(change: Change) -> Iterator[Key]:
+def _freed_by_service(change: ObjectChange) -> Iterator[Key]:
     old, new = change.old, change.new
     if not isinstance(old, pb.Service):
         return
@@ -155,7 +155,7 @@ def _freed_by_service(change: Change) -> Iterator[Key]:
             yield "room", vip.network_id
 
 
-def _keys_of_leases(change: Change, node: pb.Node) -> Iterator[Key]:
+def _keys_of_leases(change: ObjectChange, node: pb.Node) -> Iterator[Key]:
     if not change.differs(leases.facts_of):
         return
     yield "leases", node.id
@@ -167,7 +167,7 @@ def _keys_of_leases(change: Change, node: pb.Node) -> Iterator[Key]:
     yield from (("room", network_id) for network_id in sorted({of for of, _ in old - new}))
 
 
-def _keys_of_network(change: Change, network: pb.Network) -> Iterator[Key]:
+def _keys_of_network(change: ObjectChange, network: pb.Network) -> Iterator[Key]:
     if change.new is None:
         yield _SUBNETS
         if networks.takes_standalone_containers(network):

@@ -23,7 +23,7 @@ from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 RETRY_SECONDS = 600.0
 
@@ -64,7 +64,7 @@ def _lacks_success(service: pb.Service) -> bool:
     return service.spec.HasField("backup") and not service.backup_status.HasField("last_success")
 
 
-def _is_relevant(change: Change) -> bool:
+def _is_relevant(change: ObjectChange) -> bool:
     if isinstance(change.new, pb.Cluster):
         return change.differs(lambda cluster: cluster.backups.state.HasField("last_success"))
     return isinstance(change.new, pb.Service) and _lacks_success(change.new)

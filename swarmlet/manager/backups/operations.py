@@ -28,7 +28,7 @@ from swarmlet.rules.volumes import VolumeKey, volume_keys
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 StateSource = Callable[[str], Awaitable[bytes]]
 """Returns the file of `system backup`, encrypted with that passphrase."""
@@ -266,7 +266,7 @@ def _is_of(view: Tables, snapshot: pb.BackupSnapshot, copy: VolumeCopy, service:
     return saved == (layout.VOLUME, service.spec.name, copy.key, copy.node_tag)
 
 
-def _is_task_or_claim(change: Change) -> bool:
+def _is_task_or_claim(change: ObjectChange) -> bool:
     return isinstance(change.current, (pb.Task, pb.VolumeClaim))
 
 

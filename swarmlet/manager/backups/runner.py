@@ -35,7 +35,7 @@ from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.backups import editing_status, job_of, queue_run, repository_of
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
 
@@ -147,7 +147,7 @@ def _place_in_queue(now: datetime, job: BackupJob) -> tuple[bool, datetime]:
     return queued_at > now, queued_at + REHEARSAL_PRECEDENCE if job.is_rehearsal else queued_at
 
 
-def _concerns_backups(change: Change) -> bool:
+def _concerns_backups(change: ObjectChange) -> bool:
     return isinstance(change.current, pb.Cluster) or any(
         isinstance(each, pb.Service) and each.HasField("backup_status") for each in (change.old, change.new)
     )

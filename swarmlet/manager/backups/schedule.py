@@ -15,7 +15,7 @@ from swarmlet.store.backups import editing_status, job_of, queue_run, repository
 from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 _CLUSTER = "cluster"
 
@@ -23,7 +23,7 @@ _CLUSTER = "cluster"
 class BackupSchedules:
     name = "backup-schedules"
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.new:
             case pb.Service() as service if service.spec.HasField("backup") or service.HasField(
                 "backup_status"

@@ -18,7 +18,7 @@ from swarmlet.rules.departure import takes_tasks
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 MARGIN = timedelta(seconds=30)
 """Between the backup's deadline and the service's start: restic has to end first."""
@@ -35,7 +35,7 @@ async def stop_service(
         with editing_status(tx, service_id) as status:
             status.stopped_until.FromDatetime(deadline + MARGIN)
 
-    def concerns(change: Change) -> bool:
+    def concerns(change: ObjectChange) -> bool:
         found = change.current
         return isinstance(found, pb.Node) or service_id in (found.id, getattr(found, "service_id", ""))
 

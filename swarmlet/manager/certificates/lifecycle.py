@@ -17,7 +17,7 @@ from swarmlet.store.certificates import certificate_for, coverage_of, forget_att
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 KEEP_UNUSED = timedelta(days=30)
 UNUSED_MAX = 500
@@ -57,7 +57,7 @@ class CertificateLifecycle:
     def __init__(self, default_directory: str) -> None:
         self._default_directory = default_directory
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
             case pb.Service():
                 is_relevant = changes_routes(change)

@@ -46,7 +46,7 @@ from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWri
 from swarmlet.manager.usage import INTERVAL_MAX, UsageCache, interval_of
 from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, heartbeat_period_seconds
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import ObjectChange, WatchOverflow
 from swarmlet.util.histogram import Histogram
 
 NODES_AT_A_TIME = 100
@@ -202,7 +202,7 @@ class Dispatcher:
             known.update(*map(standalone_containers.entry_ids, view.nodes.find("guest_network", network_id)))
         return known
 
-    def _process(self, changes: Iterable[Change]) -> None:
+    def _process(self, changes: Iterable[ObjectChange]) -> None:
         services: dict[str, set[str] | None] = {}
         tasks: defaultdict[str, dict[str, None]] = defaultdict(dict)
         are_routers_concerned = False
@@ -249,7 +249,7 @@ class Dispatcher:
         # Sessions send their messages later: a task that leaves the table is held before its agent is told.
         self.draining.begin(left, self.table.revision)
 
-    def _node_changed(self, node: pb.Node, change: Change) -> list[str]:
+    def _node_changed(self, node: pb.Node, change: ObjectChange) -> list[str]:
         """Returns the services whose endpoints the change may have changed."""
         if change.old is None or change.new is None:
             self._send_terms()
@@ -296,7 +296,7 @@ class Dispatcher:
         if session is not None:
             session.close(reason)
 
-    def _network_changed(self, network: pb.Network, change: Change) -> list[str]:
+    def _network_changed(self, network: pb.Network, change: ObjectChange) -> list[str]:
         """Returns the services whose endpoints the change may have changed."""
         if not change.differs(change_filters.shown_network):
             return []

@@ -7,7 +7,7 @@ from collections import Counter
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb, taskstate
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.histogram import LONG_SECONDS, Histogram
 
 
@@ -22,7 +22,7 @@ class TaskMetrics:
         self.failures: Counter[str] = Counter()
         """By service id: tasks that were to run and failed, or that their node refused."""
 
-    def note(self, change: Change) -> None:
+    def note(self, change: ObjectChange) -> None:
         old, new = change.old, change.new
         if isinstance(old, pb.Service) and new is None:
             del self.failures[old.id]

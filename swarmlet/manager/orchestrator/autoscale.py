@@ -19,7 +19,7 @@ from swarmlet.manager.usage import UsageCache, interval_of
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 TOLERANCE = 0.1
 WINDOW = timedelta(minutes=5)
@@ -37,7 +37,7 @@ class Autoscaler:
         # How many replicas each service needed at what time, since this manager leads.
         self._right: dict[str, list[tuple[datetime, int]]] = {}
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         value = change.current
         return [value.id] if isinstance(value, pb.Service) and _is_autoscaled(value) else []
 

@@ -22,7 +22,7 @@ from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 HISTORY_DEFAULT = 5
 ORPHANED_AFTER = timedelta(hours=24)
@@ -37,7 +37,7 @@ class Reaper:
         # Of this term of leadership: under a new leader, every node has the full time to come back.
         self._down_since: dict[str, datetime] = {}
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         old, new = change.old, change.new
         match change.current:
             case pb.Task() as task if new is not None:

@@ -27,7 +27,7 @@ from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.rules.routes.router import availability_for, why_no_routes
 from swarmlet.store.tables import Tables, data_of, slot_key
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 NEW_SLOTS_PER_PASS_MAX = 2_000
 """Bounds the time of one pass; the rest follows in the next."""
@@ -49,7 +49,7 @@ class ServiceController:
     """Adds to the plan in steps. All slots are judged by their tasks at the beginning."""
     plan_node: Callable[[Tables, str, datetime, ReconcilePlan], None]
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         old, value = change.old, change.current
         if isinstance(value, pb.Task):
             if self.is_own(value) and value.service_id and change.differs(_slot_inputs):

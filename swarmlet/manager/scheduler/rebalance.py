@@ -26,7 +26,7 @@ from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 KEY = "rebalance"
 POLL_INTERVAL = timedelta(minutes=1)
@@ -49,7 +49,7 @@ class Rebalancer:
     def __init__(self) -> None:
         self._node_set = NodeSet()
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
             case pb.Service() as service:
                 return [KEY] if service.HasField("rebalance_asked") else []

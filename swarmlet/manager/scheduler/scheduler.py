@@ -36,7 +36,7 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted
 from swarmlet.store.volumes import claimed_keys, placement_of
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from swarmlet.util.quantities import format_duration
 
 KEY = "schedule"
@@ -50,7 +50,7 @@ class Scheduler:
     def __init__(self, node_set: NodeSet | None = None) -> None:
         self._node_set = node_set or NodeSet()
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         value = change.current
         if isinstance(value, (pb.Node, pb.VolumeClaim)):
             return [KEY]
@@ -135,7 +135,7 @@ def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
             yield heir
 
 
-def _left_its_node(change: Change) -> bool:
+def _left_its_node(change: ObjectChange) -> bool:
     """Whether the task no longer uses what it used."""
     old = change.old
     new = change.new

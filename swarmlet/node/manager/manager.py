@@ -80,7 +80,7 @@ from swarmlet.raft.transport import PeerStreams, StreamTransport
 from swarmlet.registry.tags import check_tag
 from swarmlet.store.authors import NODE
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import ObjectChange, WatchOverflow
 from swarmlet.transport.addresses import join_address, split_address
 from swarmlet.transport.authorization import Peer, RoleInterceptor, peer_of
 from swarmlet.transport.bootstrap import (
@@ -496,7 +496,7 @@ class Manager:
             self.controllers = ()
 
 
-def _concerns_rights_or_cluster(change: Change) -> bool:
+def _concerns_rights_or_cluster(change: ObjectChange) -> bool:
     old, new = change.old, change.new
     if isinstance(old, pb.Node):
         return not isinstance(new, pb.Node) or _manager_rights(old) != _manager_rights(new)

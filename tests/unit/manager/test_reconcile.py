@@ -17,7 +17,7 @@ from swarmlet.manager.reconcile import Key, ReconcileLoop, ReconcilePlan
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.time_slicer import TimeSlicer
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from tests.builders import a_node, a_service, make_store
 from tests.sim.harness.world.clock import VirtualLoop, run_virtually
 
@@ -38,7 +38,7 @@ class Scripted:
         self.fails_on_keys = False
         self._plan = plan
 
-    def keys(self, change: Change) -> Iterable[Key]:
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
         if self.fails_on_keys:
             self.fails_on_keys = False
             raise RuntimeError("defect")

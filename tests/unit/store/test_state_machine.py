@@ -25,7 +25,7 @@ from swarmlet.api.errors import AlreadyExists, Conflict, NotFound, SwarmletError
 from swarmlet.store import watch
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, Tables, slot_key
-from swarmlet.store.watch import Change, Watcher, WatchOverflow
+from swarmlet.store.watch import ObjectChange, Watcher, WatchOverflow
 from tests.builders import NOW, LocalProposer, a_network, a_node
 
 WATCHED_CHANGES_MAX = 6
@@ -305,7 +305,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         for index, entry in self.proposer.log[store.applied_index : up_to]:
             store.apply(index, entry)
 
-    def replay(self, change: Change) -> None:
+    def replay(self, change: ObjectChange) -> None:
         """Every change must continue what the watcher already knows."""
         assert change.index >= self.last_seen_index
         self.last_seen_index = change.index
@@ -340,7 +340,7 @@ def thing_of(value: pb.Service | pb.Task) -> Thing:
     )
 
 
-async def next_or_nothing(watcher: Watcher) -> list[Change]:
+async def next_or_nothing(watcher: Watcher) -> list[ObjectChange]:
     try:
         async with asyncio.timeout(0):
             return await watcher.next()

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.store import watch
 from swarmlet.store.store import Store, Transaction
-from swarmlet.store.watch import Change, WatchOverflow
+from swarmlet.store.watch import ObjectChange, WatchOverflow
 from tests.builders import a_node, a_service, a_task, make_store
 from tests.unit.store.services import renamed, stored
 
@@ -22,7 +22,7 @@ async def create(store: Store, *names: str) -> None:
     await store.update(change)
 
 
-def names(changes: list[Change]) -> list[str]:
+def names(changes: list[ObjectChange]) -> list[str]:
     return [c.current.spec.name for c in changes if isinstance(c.current, pb.Service)]
 
 
@@ -57,7 +57,7 @@ async def test_changes_carry_what_was_and_what_is() -> None:
 
 async def test_there_is_no_change_without_an_object() -> None:
     with pytest.raises(ValueError, match="without an object"):
-        Change(pb.CHANGE_KIND_DELETE, 1, None, None)
+        ObjectChange(pb.CHANGE_KIND_DELETE, 1, None, None)
 
 
 async def test_watcher_waits_until_something_it_wants_changes() -> None:
@@ -151,7 +151,7 @@ async def test_restoring_a_snapshot_tells_every_watcher_to_start_over() -> None:
 async def test_a_filter_that_fails_costs_only_its_own_watcher() -> None:
     store = make_store()
 
-    def broken(change: Change) -> bool:
+    def broken(change: ObjectChange) -> bool:
         raise RuntimeError("defect")
 
     with store.watching(broken) as bad, store.watching() as good:
@@ -164,9 +164,9 @@ async def test_a_filter_that_fails_costs_only_its_own_watcher() -> None:
 
 async def test_a_watcher_that_left_is_told_nothing_more() -> None:
     store = make_store()
-    seen: list[Change] = []
+    seen: list[ObjectChange] = []
 
-    def remember(change: Change) -> bool:
+    def remember(change: ObjectChange) -> bool:
         seen.append(change)
         return True
 

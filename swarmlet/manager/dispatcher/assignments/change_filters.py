@@ -6,10 +6,10 @@ from datetime import timedelta
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.manager.usage import interval_of
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
-def concerns_agents(change: Change) -> bool:
+def concerns_agents(change: ObjectChange) -> bool:
     kinds = (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate, pb.Secret)
     return isinstance(change.current, kinds)
 

@@ -19,10 +19,10 @@ from swarmlet.rules.routes.router import is_router
 from swarmlet.store.certificates import certificate_for, challenge_thumbprint, coverage_of
 from swarmlet.store.routes import changes_routes, routed_hosts
 from swarmlet.store.store import Store
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 
 
-def concerns_routers(change: Change) -> bool:
+def concerns_routers(change: ObjectChange) -> bool:
     match change.current:
         case pb.Certificate():
             return change.differs(coverage_of)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from tests.sim.harness.world.cluster_hosts import EPOCH
 
 UNKNOWN_SECONDS = 1.0
@@ -27,7 +27,7 @@ class BudgetChecker:
         self.stops = 0
         """How many planned stops were judged."""
 
-    def hear(self, change: Change) -> bool:
+    def hear(self, change: ObjectChange) -> bool:
         now = EPOCH.timestamp() + asyncio.get_running_loop().time()
         match change.old, change.new:
             case pb.Task() as old, pb.Task() as new if _runs(old) and not _runs(new):

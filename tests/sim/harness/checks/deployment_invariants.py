@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, cast
 
 from swarmlet.api import pb, taskstate
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from tests.sim.harness.operators.shop import (
     COMPLETED,
     HEALTHY,
@@ -131,7 +131,7 @@ class DeploymentChecker:
         if gates not in alternatives:
             alternatives.append(gates)
 
-    def _hear(self, change: Change) -> bool:
+    def _hear(self, change: ObjectChange) -> bool:
         match change.old, change.new:
             case _, pb.Secret() | pb.Config() as new:
                 self._data[new.id] = new.spec.data.decode()

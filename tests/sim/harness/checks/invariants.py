@@ -20,7 +20,7 @@ from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK
 from swarmlet.store.store import Store
 from swarmlet.store.tables import kind_of, slot_key
 from swarmlet.store.verify import addresses_given_twice, overfull_slots, ports_given_twice
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from tests.sim.harness.checks.rollout_invariants import RolloutChecker
 from tests.sim.harness.checks.task_facts import meets
 from tests.sim.harness.checks.task_invariants import COMMIT_SECONDS_MAX, TaskChecker
@@ -145,7 +145,7 @@ class InvariantChecker:
         self.note(f"{host} stops {_name(self._task(host, task_id))}")
         self.check_task_has_left_the_balancers(host, task_id)
 
-    def _hear(self, change: Change) -> bool:
+    def _hear(self, change: ObjectChange) -> bool:
         try:
             self._tasks.hear(change.old, change.new)
             match change.old, change.new:
@@ -187,7 +187,7 @@ class InvariantChecker:
         if is_drained and service is not None and service.spec.mode.replicated.replicas > 1:
             self._evacuated.add(slot_key(new))
 
-    def _note(self, change: Change) -> None:
+    def _note(self, change: ObjectChange) -> None:
         now = self._loop.time()
         self.note(_told(change))
         if change.new is not None and isinstance(change.new, pb.Service | pb.Task):
@@ -399,7 +399,7 @@ def _is_fit(node: pb.Node | None, task: pb.Task, *, paused_too: bool = False) ->
     return is_active and meets(node, task.spec.placement.constraints)
 
 
-def _told(change: Change) -> str:
+def _told(change: ObjectChange) -> str:
     value = change.current
     what = f"#{change.index} {pb.ChangeKind.Name(change.kind).removeprefix('CHANGE_KIND_').lower()}"
     match value:

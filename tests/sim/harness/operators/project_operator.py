@@ -21,7 +21,7 @@ import yaml
 
 from swarmlet.api import pb, taskstate
 from swarmlet.control.operations.restic import Restic
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from tests.sim.harness.checks.ledger import TARGET, DatabaseEngine, Ledger
 from tests.sim.harness.operators.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator
 from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
@@ -260,7 +260,7 @@ class ProjectOperator(Operator):
         line = " ".join(word for word in words if word.isalpha() or word == "--uninstall")
         flags = _FLAGS.intersection(words) - ({"--force"} if words[0] == "compose" else set())
 
-        def hear(change: Change) -> bool:
+        def hear(change: ObjectChange) -> bool:
             is_spec = change.old is None or change.new is None or change.old.spec != change.new.spec
             if not before and isinstance(change.current, pb.Service | pb.Node) and is_spec:
                 # The command runs, so this is its output so far.

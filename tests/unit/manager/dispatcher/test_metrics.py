@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.metrics import TaskMetrics
-from swarmlet.store.watch import Change
+from swarmlet.store.watch import ObjectChange
 from tests.builders import NOW, a_service, a_task
 
 
@@ -17,12 +17,12 @@ def moved(
     *,
     seconds: float = 0,
     desired: pb.TaskState.ValueType = pb.TASK_STATE_RUNNING,
-) -> Change:
+) -> ObjectChange:
     old, new = a_task(service, state=before), a_task(service, state=after, desired=desired)
     new.status.timestamp.FromDatetime(NOW + timedelta(seconds=seconds))
     if after == pb.TASK_STATE_RUNNING:
         new.running_since.FromDatetime(NOW + timedelta(seconds=seconds))
-    return Change(pb.CHANGE_KIND_UPDATE, 1, old, new)
+    return ObjectChange(pb.CHANGE_KIND_UPDATE, 1, old, new)
 
 
 def test_placing_and_starting_are_timed_once_each() -> None:
@@ -50,6 +50,6 @@ def test_a_removed_service_is_forgotten() -> None:
     metrics, web = TaskMetrics(), a_service()
     metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))
 
-    metrics.note(Change(pb.CHANGE_KIND_DELETE, 2, web, None))
+    metrics.note(ObjectChange(pb.CHANGE_KIND_DELETE, 2, web, None))
 
     assert not metrics.failures
