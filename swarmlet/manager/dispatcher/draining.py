@@ -43,7 +43,7 @@ class DrainingTasks:
         self._store = store
         self._sessions = sessions
         self._tasks: set[str] = set()
-        self._changes: list[_DrainBatch] = []
+        self._batches: list[_DrainBatch] = []
         self._looking: asyncio.TimerHandle | None = None
         self.slow_nodes: dict[str, int] = {}
         """Those that have not confirmed a change in time, with the revision that each has to confirm to be
@@ -62,10 +62,10 @@ class DrainingTasks:
         left = {task.id for task in tasks if task.status.state == pb.TASK_STATE_RUNNING}
         if not left:
             return
-        for change in self._changes:
-            change.tasks -= left
+        for batch in self._batches:
+            batch.tasks -= left
         self._tasks |= left
-        self._changes.append(_DrainBatch(revision, left, dict.fromkeys(self._unconfirmed(revision))))
+        self._batches.append(_DrainBatch(revision, left, dict.fromkeys(self._unconfirmed(revision))))
         self._finish_confirmed()
         self._poll_later()
 
@@ -86,37 +86,37 @@ class DrainingTasks:
             del self.slow_nodes[node_id]
             log.info("the node has caught up", node=node_id)
         is_last = False
-        for change in self._changes:
-            if change.revision <= revision and node_id in change.nodes:
-                del change.nodes[node_id]
-                is_last = is_last or not change.nodes
+        for batch in self._batches:
+            if batch.revision <= revision and node_id in batch.nodes:
+                del batch.nodes[node_id]
+                is_last = is_last or not batch.nodes
         if is_last:
             self._finish_confirmed()
 
     def connected(self, node_id: str) -> None:
         """Waits for this node too: after a long absence it may have an old table."""
         if node_id not in self.slow_nodes:
-            for change in self._changes:
-                change.nodes.setdefault(node_id, None)
+            for batch in self._batches:
+                batch.nodes.setdefault(node_id, None)
 
     def gone(self, node_id: str) -> None:
         """Stops waiting for a node that is DOWN or was removed."""
         self.slow_nodes.pop(node_id, None)
-        for change in self._changes:
-            change.nodes.pop(node_id, None)
+        for batch in self._batches:
+            batch.nodes.pop(node_id, None)
         self._finish_confirmed()
 
     def clear(self) -> None:
-        for known in (self._tasks, self._changes, self.slow_nodes):
+        for known in (self._tasks, self._batches, self.slow_nodes):
             known.clear()
         if self._looking is not None:
             self._looking.cancel()
             self._looking = None
 
     def _finish_confirmed(self) -> None:
-        ended = [change for change in self._changes if not change.nodes]
-        self._changes = [change for change in self._changes if change.nodes]
-        for task_id in [task_id for change in ended for task_id in sorted(change.tasks)]:
+        ended = [batch for batch in self._batches if not batch.nodes]
+        self._batches = [batch for batch in self._batches if batch.nodes]
+        for task_id in [task_id for batch in ended for task_id in sorted(batch.tasks)]:
             self._tasks.discard(task_id)
             task = self._store.view.tasks.get(task_id)
             session = self._sessions.get(task.node_id) if task is not None else None
@@ -124,7 +124,7 @@ class DrainingTasks:
                 session.tasks_changed([task_id])
 
     def _poll_later(self) -> None:
-        if self._changes and self._looking is None:
+        if self._batches and self._looking is None:
             loop = asyncio.get_running_loop()
             self._looking = loop.call_later(NODE_SECONDS / _POLLS, self._poll)
 
@@ -132,13 +132,13 @@ class DrainingTasks:
         """Finds the slow nodes. A node's time counts from when it was told."""
         self._looking = None
         now = asyncio.get_running_loop().time()
-        for change in self._changes:
-            for node_id, reported_at in list(change.nodes.items()):
+        for batch in self._batches:
+            for node_id, reported_at in list(batch.nodes.items()):
                 if reported_at is None:
                     session = self._sessions.get(node_id)
-                    change.nodes[node_id] = now if session is not None and session.is_sent else None
+                    batch.nodes[node_id] = now if session is not None and session.is_sent else None
                 elif now - reported_at >= NODE_SECONDS:
-                    self._call_slow(node_id, change.revision)
+                    self._call_slow(node_id, batch.revision)
         self._finish_confirmed()
         self._poll_later()
 
@@ -151,5 +151,5 @@ class DrainingTasks:
             waited_seconds=NODE_SECONDS,
         )
         self.slow_nodes[node_id] = revision
-        for change in self._changes:
-            change.nodes.pop(node_id, None)
+        for batch in self._batches:
+            batch.nodes.pop(node_id, None)
