@@ -50,10 +50,10 @@ def keep_unknown(requested: Message, current: Message, version: Version) -> None
 def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version: Version) -> None:
     """Adds to `requested` the present settings that a client of this version does not know."""
     # Workers load this module too, and none of the managers' code.
-    from swarmlet.control.validation.holds import keep_holds
+    from swarmlet.control.validation.import_guard import keep_import_guard
 
     keep_unknown(requested, current, version)
-    keep_holds(current, requested)
+    keep_import_guard(current, requested)
     for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
             return  # It is to be refused, not taken for the present form.

@@ -20,7 +20,7 @@ from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.resources.services import check_level, updated_spec
 from swarmlet.control.validation.acme_settings import check_acme_secret_change
 from swarmlet.control.validation.backups import check_secret_change
-from swarmlet.control.validation.holds import inherit_holds
+from swarmlet.control.validation.import_guard import inherit_import_guard
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
@@ -63,7 +63,7 @@ def check(
         try:
             _check_service(view, spec, current)
             if current is None:
-                inherit_holds(state.cluster, deepcopy(spec))
+                inherit_import_guard(state.cluster, deepcopy(spec))
         except SwarmletError as error:
             problems.append(f"service {spec.name}: {error}")
     keys, taken = _by_free_ports(view, specs, state.services, moving)

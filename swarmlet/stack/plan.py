@@ -16,7 +16,11 @@ from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.compose.convert import Stack
-from swarmlet.control.validation.holds import keep_holds, pass_holds_on, saved_holds
+from swarmlet.control.validation.import_guard import (
+    keep_import_guard,
+    pass_import_guard_on,
+    saved_import_guard,
+)
 from swarmlet.control.validation.network_spec import differences
 from swarmlet.control.validation.secret_config_spec import outside_stack
 from swarmlet.control.validation.service_spec import fill_defaults
@@ -152,8 +156,8 @@ def make_plan(
     specs = {key: _completed(spec, state, {**ids, **kept[key]}) for key, spec in stack.services.items()}
     for spec in specs.values() if stack.is_project else ():
         current = state.services.get(spec.name)
-        if held := current.spec if current is not None else saved_holds(state.cluster, spec.name):
-            pass_holds_on(held, spec)
+        if guarded := current.spec if current is not None else saved_import_guard(state.cluster, spec.name):
+            pass_import_guard_on(guarded, spec)
     removed = [state.services[name] for name in sorted(remove) if name in state.services]
     moves = plan_moves(state, specs, stack.needs, removed)
     keys, problems = check(stack, state, specs, removed, {route_name(move.route) for move in moves})
@@ -305,7 +309,7 @@ def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpe
             # Otherwise the same file could never get past a migration that has failed once.
             spec.task_template.force_update += 1
         keep_scale(spec.mode, current.spec.mode)
-        keep_holds(current.spec, spec)
+        keep_import_guard(current.spec, spec)
     return spec
 
 

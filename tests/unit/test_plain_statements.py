@@ -13,7 +13,7 @@ DATA_CODE = (
     "control/operations/snapshots.py",
     "control/operations/volume_*.py",
     "control/resources/volumes.py",
-    "control/validation/holds.py",
+    "control/validation/import_guard.py",
     "manager/backups/*.py",
     "manager/losses/*.py",
     "manager/returning_tasks.py",

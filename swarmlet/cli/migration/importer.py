@@ -21,7 +21,7 @@ from swarmlet.cli.migration.plan import MigrationPlan, make_plan, role_constrain
 from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, attached_containers, hostname_of, read_swarm
 from swarmlet.cli.requests import kind_of, warn
-from swarmlet.control.validation.holds import WAITS_FOR
+from swarmlet.control.validation.import_guard import WAITS_FOR
 from swarmlet.rules.volumes import expected_node_id
 
 MANAGER_LABEL = "swarmlet.docker-manager"
@@ -50,8 +50,8 @@ def apply_plan(client: Client, plan: MigrationPlan, *, with_registry_auth: bool)
     update_waiting(client, plan)
     joined = joined_hosts(client)
     for spec in plan.specs.services:
-        if spec.name in plan.held:
-            _hold(spec, plan.hosts[spec.name] - joined.keys())
+        if spec.name in plan.needs_constraint:
+            _set_awaited_hosts(spec, plan.hosts[spec.name] - joined.keys())
     errors = objects.create_missing(client, plan.specs, with_registry_auth=with_registry_auth)
     _show_waiting(plan, joined)
     warn(plan.changes, "WARNING: ")
@@ -114,13 +114,15 @@ def update_waiting(client: Client, plan: MigrationPlan) -> None:
     fail_with(failures_of(partial(_claim, client), requests))
     for service in client.find(pb.Service):
         if awaited := awaited_hosts(service.spec):
-            _update_hold(client, service, (plan.hosts.get(service.spec.name) or awaited) - joined.keys())
+            _update_awaited_hosts(
+                client, service, (plan.hosts.get(service.spec.name) or awaited) - joined.keys()
+            )
 
 
 def release_services(client: Client, hostname: str) -> None:
     """Removes the constraints by which services wait for the host. Raises CliError."""
     for service in client.find(pb.Service):
-        _update_hold(client, service, awaited_hosts(service.spec) - {hostname})
+        _update_awaited_hosts(client, service, awaited_hosts(service.spec) - {hostname})
 
 
 def awaited_hosts(spec: pb.ServiceSpec) -> set[str]:
@@ -172,12 +174,12 @@ def _claim(client: Client, request: pb.ClaimVolumeRequest) -> None:
         raise CliError(f"failed to claim volume {request.name}: {error}") from None
 
 
-def _update_hold(client: Client, service: pb.Service, hosts: Collection[str]) -> None:
+def _update_awaited_hosts(client: Client, service: pb.Service, hosts: Collection[str]) -> None:
     if awaited_hosts(service.spec) != set(hosts):
-        client.update(pb.Service, service.id, lambda current: _hold(current.spec, hosts))
+        client.update(pb.Service, service.id, lambda current: _set_awaited_hosts(current.spec, hosts))
 
 
-def _hold(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
+def _set_awaited_hosts(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
     constraints = spec.task_template.placement.constraints
     own: Sequence[str] = [each for each in constraints if not each.startswith(WAITS_FOR)]
     constraints[:] = [*own, *(WAITS_FOR + hostname for hostname in sorted(hosts))]

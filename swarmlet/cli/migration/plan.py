@@ -1,7 +1,7 @@
 """Decides what a Docker swarm's objects become, where each service's data is, and what does not carry over.
 
 Pure. A spec is changed only where the service would otherwise start without its data, or not at all.
-`control.validation.holds` keeps the next `stack deploy` from undoing that.
+`control.validation.import_guard` keeps the next `stack deploy` from undoing that.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from swarmlet.cli.migration import objects
 from swarmlet.cli.migration.engine import Json
 from swarmlet.cli.migration.secrets import why_unreadable
 from swarmlet.cli.migration.source import STOPPED_LABEL, DockerSwarm, hostname_of, stopped_state
-from swarmlet.control.validation.holds import DOCKER_NODE_LABEL, HOLD_LABEL, PIN
+from swarmlet.control.validation.import_guard import DOCKER_NODE_LABEL, IMPORT_GUARD_LABEL, PIN
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.storage import Storage, storages, unnamed_storages
 from swarmlet.rules.volumes import SHARED, VolumeKey, is_local, local_mounts, volume_keys
@@ -45,7 +45,7 @@ class MigrationPlan:
     """By service, the hosts that have its data. It may start when all of them have joined."""
     claims: dict[VolumeKey, str] = field(default_factory=dict)
     """The host of each volume that is on only one."""
-    held: set[str] = field(default_factory=set)
+    needs_constraint: set[str] = field(default_factory=set)
     """The services with data that claims alone would not keep waiting."""
     running: set[str] = field(default_factory=set)
     """The services with data that Docker has started, and not stopped."""
@@ -93,7 +93,7 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
             plan.problems.append(f"service {name}: {problem}")
         else:
             if storages(task):
-                _record_hold(spec)
+                _record_guard(spec)
             specs.services.append(spec)
             plan.changes += changes
     _place_data(plan, slots, nodes, everywhere)
@@ -229,13 +229,13 @@ def _place_data(
         hosts = plan.hosts[spec.name]
         is_claimed = bool(uses[spec.name]) and all(key in plan.claims for key, _ in uses[spec.name])
         if not is_claimed or len(hosts) > 1:
-            plan.held.add(spec.name)
-            _record_hold(spec)
+            plan.needs_constraint.add(spec.name)
+            _record_guard(spec)
         if not hosts:
             hosts.update(n.description.hostname for n in nodes if n.status.state != pb.NODE_STATE_DOWN)
             if local_mounts(spec.task_template):
                 spec.task_template.placement.pin_volumes = True
-                _record_hold(spec, PIN)
+                _record_guard(spec, PIN)
                 plan.changes.append(
                     f"service {spec.name} gets --pin-volumes, as no task shows where its data is: "
                     f'add "{PIN}" below x-swarmlet in its file'
@@ -274,12 +274,12 @@ def _keep_on_hosts(spec: pb.ServiceSpec, hosts: set[str], nodes: list[pb.Node]) 
         yield f"service {spec.name} gets {' and '.join(added)}, to stay with its data: add that to its file"
     # Its own may have been added by `docker service update`, and be in no file either.
     excluding = [each for each in own if _allowed([each], nodes) != _allowed([], nodes)]
-    _record_hold(spec, *added, *(() if added and len(hosts) == 1 else excluding))
+    _record_guard(spec, *added, *(() if added and len(hosts) == 1 else excluding))
 
 
 def _allowed(constraints: Sequence[str], nodes: Iterable[pb.Node]) -> set[str]:
     return {node.description.hostname for node in nodes if node_matches(constraints, node)}
 
 
-def _record_hold(spec: pb.ServiceSpec, *parts: str) -> None:
-    spec.labels[HOLD_LABEL] = ",".join(filter(None, [spec.labels.get(HOLD_LABEL), *parts]))
+def _record_guard(spec: pb.ServiceSpec, *parts: str) -> None:
+    spec.labels[IMPORT_GUARD_LABEL] = ",".join(filter(None, [spec.labels.get(IMPORT_GUARD_LABEL), *parts]))

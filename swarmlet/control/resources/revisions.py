@@ -14,7 +14,7 @@ from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.revision_changes import is_same_revision, scale_like
 from swarmlet.control.validation.backups import validate_policy
-from swarmlet.control.validation.holds import awaited_constraints
+from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables

@@ -36,7 +36,11 @@ from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation import backups
-from swarmlet.control.validation.holds import check_holds, restore_holds, save_holds
+from swarmlet.control.validation.import_guard import (
+    check_import_guard,
+    restore_import_guard,
+    save_import_guard,
+)
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
 from swarmlet.control.validation.route_options import check_passwords, option_warnings
@@ -126,7 +130,7 @@ class Services(ControlBase):
             check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
             check_level(transaction.view, service.spec)
-            restore_holds(transaction, service.spec)
+            restore_import_guard(transaction, service.spec)
             transaction.create(service)
 
         lost = [] if request.losses_shown else await self._loss_warnings(create)
@@ -204,7 +208,7 @@ class Services(ControlBase):
         def remove(transaction: Transaction) -> None:
             service = find_named(transaction.view.services, request.service_id)
             check_removable(transaction.view, service)
-            save_holds(transaction, service.spec)
+            save_import_guard(transaction, service.spec)
             transaction.delete(pb.Service, service.id)
 
         index = await self._commit(request.operation_id, remove)
@@ -276,7 +280,7 @@ def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -
         raise FailedPrecondition("service mode change is not allowed")
     validate_service_spec(spec)
     check_settings(spec, current.spec)
-    check_holds(current.spec, spec)
+    check_import_guard(current.spec, spec)
     _check_autoscaled(spec.name, current.spec.mode.replicated, spec.mode.replicated)
     resolve_networks(view, spec)
     return spec

@@ -14,7 +14,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
-from swarmlet.control.validation.holds import saved_holds
+from swarmlet.control.validation.import_guard import saved_import_guard
 from swarmlet.manager.losses.change import ProposedChange, is_stopped
 from swarmlet.manager.losses.slots import SlotData, slots_with_data
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
@@ -346,7 +346,7 @@ def _gains_or_loses_node(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
 
 def _removed_namesake(view: Tables, spec: pb.ServiceSpec) -> pb.Service | None:
     """An imported service of this name that was removed, as if it had only been stopped."""
-    saved = saved_holds(view.cluster() or pb.Cluster(), spec.name)
+    saved = saved_import_guard(view.cluster() or pb.Cluster(), spec.name)
     if saved is None:
         return None
     saved.mode.replicated.replicas = 0

@@ -55,7 +55,7 @@ def test_a_volume_is_claimed_where_its_latest_container_was():
 
     plan = make_plan(a_docker_swarm(list(map(a_docker_node, "abc")), [a_docker_service("db", "data")], tasks))
 
-    assert (plan.claims, plan.held, plan.changes) == ({("data", 1): "b"}, set(), [])
+    assert (plan.claims, plan.needs_constraint, plan.changes) == ({("data", 1): "b"}, set(), [])
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_replicas_keep_their_own_volumes_and_start_together(source, placement, s
     plan = plan_of(a_docker_service("db", source, replicas=2, **placement), "c", "a", slots=slots)
 
     assert plan.claims == dict(zip(keys, "ca", strict=True))
-    assert (plan.held, plan.hosts) == ({"db"}, {"db": {"a", "c"}})
+    assert (plan.needs_constraint, plan.hosts) == ({"db"}, {"db": {"a", "c"}})
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_replicas_keep_their_own_volumes_and_start_together(source, placement, s
 def test_data_that_cannot_be_claimed_holds_its_service_and_keeps_it_on_its_hosts(service, hosts, expected):
     plan = plan_of(service, *hosts)
 
-    assert (plan.claims, plan.held, constraints(plan)) == ({}, {"db"}, expected)
+    assert (plan.claims, plan.needs_constraint, constraints(plan)) == ({}, {"db"}, expected)
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,16 @@
-"""Refuses a spec from an old Compose file that undoes what holds an imported service with its data.
+"""Refuses a spec from an old Compose file that would part an imported service from its data.
 
-An import from Docker adds constraints, mounts and a pin to a service, and records that in labels: its *hold*.
-The user's Compose file has none of this, so the next `stack deploy` would start the service without its data.
-A spec that lacks the labels comes from such a file, and is checked here. `service update` keeps the labels,
-and may change anything. `compose up` passes them on, because it refuses whatever `manager.losses` finds.
+An import from Docker Swarm adds constraints, mounts and a pin to a service, and records that in labels: its
+*import guard*, which users know as a hold, after the label. The user's Compose file has none of this, so the
+next `stack deploy` would start the service without its data. A spec that lacks the labels comes from such a
+file, and is checked here. `service update` keeps the labels, and may change anything. `compose up` passes
+them on, because it refuses whatever `manager.losses` finds.
 
-To `stack deploy` and Docker's own client, what `manager.losses` finds is only a warning. So this check
-refuses in the transaction itself. Both ask `rules.storage.finds_data` whether a mount was dropped.
+This cannot be part of `manager.losses`, for three reasons. That is a preview, which a client may ask for and
+Docker's own does not, whereas this refuses in the transaction that writes the spec. That finds data by claims
+and tasks, whereas the data of a host that has not moved yet is known only from the guard. And that takes many
+turns of the event loop, which a transaction cannot. Both ask `rules.storage.finds_data` whether a mount was
+dropped.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from swarmlet.rules.storage import finds_data, mounts_by_target, storages
 from swarmlet.store.store import Transaction
 from swarmlet.store.volumes import ignores_claims
 
-HOLD_LABEL = "swarmlet.hold"
+IMPORT_GUARD_LABEL = "swarmlet.hold"
 """On a service with data: the constraints and PIN that a new spec needs besides the mounts, with commas."""
 PIN = "pin_volumes: true"
 DOCKER_NODE_LABEL = "swarmlet.docker-node."
@@ -34,25 +38,27 @@ _REMOVED_LABEL = "swarmlet.removed-hold."
 """Of the swarm, followed by a removed service's name: what a new one of that name needs, as JSON."""
 
 
-def check_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_removed: bool = False) -> None:
+def check_import_guard(
+    current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_removed: bool = False
+) -> None:
     """Raises FailedPrecondition with the edits that the file needs."""
     if edits := _edits(current, requested):
         text = f"the file would undo what the import from Docker did for {current.name}: {'; '.join(edits)}"
         if is_removed:
-            text += f". To do without, give the service the label {HOLD_LABEL}"
+            text += f". To do without, give the service the label {IMPORT_GUARD_LABEL}"
         elif not awaited_constraints(current):
             text += (
                 '. To do without, first remove that with "swarmlet service update", or end this check with '
-                f'"swarmlet service update --label-rm {HOLD_LABEL} {current.name}"'
+                f'"swarmlet service update --label-rm {IMPORT_GUARD_LABEL} {current.name}"'
             )
         raise FailedPrecondition(text)
 
 
-def save_holds(transaction: Transaction, removed: pb.ServiceSpec) -> None:
-    """Remembers the holds of a service that is being removed, as users remove a stack to deploy it anew."""
+def save_import_guard(transaction: Transaction, removed: pb.ServiceSpec) -> None:
+    """Remembers the guard of a service that is being removed, as users remove a stack to deploy it anew."""
     cluster = transaction.view.cluster()
     task = removed.task_template
-    if cluster is None or HOLD_LABEL not in removed.labels:
+    if cluster is None or IMPORT_GUARD_LABEL not in removed.labels:
         return
     saved = pb.ServiceSpec(name=removed.name, labels=_labels(removed))
     placement = saved.task_template.placement
@@ -65,7 +71,7 @@ def save_holds(transaction: Transaction, removed: pb.ServiceSpec) -> None:
         changed.spec.labels[_REMOVED_LABEL + removed.name] = MessageToJson(saved, indent=None)
 
 
-def saved_holds(cluster: pb.Cluster, name: str) -> pb.ServiceSpec | None:
+def saved_import_guard(cluster: pb.Cluster, name: str) -> pb.ServiceSpec | None:
     """Returns what is remembered of a removed service of this name: its mounts of data, and its placement."""
     try:
         saved = Parse(cluster.spec.labels.get(_REMOVED_LABEL + name, ""), pb.ServiceSpec())
@@ -76,30 +82,30 @@ def saved_holds(cluster: pb.Cluster, name: str) -> pb.ServiceSpec | None:
     return saved
 
 
-def inherit_holds(cluster: pb.Cluster, new: pb.ServiceSpec) -> bool:
-    """Gives a new service the holds of a removed namesake, if it had any. Raises as `check_holds`."""
+def inherit_import_guard(cluster: pb.Cluster, new: pb.ServiceSpec) -> bool:
+    """Gives a new service the guard of a removed namesake, if any. Raises as `check_import_guard`."""
     if _REMOVED_LABEL + new.name not in cluster.spec.labels:
         return False
-    if (saved := saved_holds(cluster, new.name)) is not None:
-        check_holds(saved, new, is_removed=True)
-        keep_holds(saved, new)
+    if (saved := saved_import_guard(cluster, new.name)) is not None:
+        check_import_guard(saved, new, is_removed=True)
+        keep_import_guard(saved, new)
     return True
 
 
-def restore_holds(transaction: Transaction, new: pb.ServiceSpec) -> None:
-    """Does `inherit_holds`, and forgets what was saved."""
-    if (cluster := transaction.view.cluster()) is not None and inherit_holds(cluster, new):
+def restore_import_guard(transaction: Transaction, new: pb.ServiceSpec) -> None:
+    """Does `inherit_import_guard`, and forgets what was saved."""
+    if (cluster := transaction.view.cluster()) is not None and inherit_import_guard(cluster, new):
         with transaction.edit(cluster) as changed:
             del changed.spec.labels[_REMOVED_LABEL + new.name]
 
 
-def keep_holds(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
+def keep_import_guard(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
     """Gives the labels to the spec of a file that needs no edit, so that older files are still refused."""
     if (labels := _labels(current)) and not _edits(current, requested):
         requested.labels.update({**labels, **requested.labels})
 
 
-def pass_holds_on(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
+def pass_import_guard_on(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
     """Gives the labels to the spec of a Compose project, unless the service still waits for a host's move."""
     if not awaited_constraints(current):
         requested.labels.update({**_labels(current), **requested.labels})
@@ -110,7 +116,9 @@ def awaited_constraints(spec: pb.ServiceSpec) -> list[str]:
 
 
 def _labels(spec: pb.ServiceSpec) -> dict[str, str]:
-    return {k: v for k, v in spec.labels.items() if k == HOLD_LABEL or k.startswith(DOCKER_NODE_LABEL)}
+    return {
+        k: v for k, v in spec.labels.items() if k == IMPORT_GUARD_LABEL or k.startswith(DOCKER_NODE_LABEL)
+    }
 
 
 def _edits(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> list[str]:
@@ -125,24 +133,24 @@ def _docker_ids(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[
 
 
 def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str]:
-    """Yields an edit of the file for each part of the hold that it lacks."""
+    """Yields an edit of the file for each part of the guard that it lacks."""
     old = current.task_template
     new = requested.task_template
-    lacks_hold = HOLD_LABEL in current.labels and HOLD_LABEL not in requested.labels
+    lacks_guard = IMPORT_GUARD_LABEL in current.labels and IMPORT_GUARD_LABEL not in requested.labels
     # With `pin_volumes: false`, the file says that the data does not matter.
-    if not lacks_hold or ignores_claims(new.placement):
+    if not lacks_guard or ignores_claims(new.placement):
         return
-    held = current.labels[HOLD_LABEL].split(",")
-    yield from _dropped_constraints(old, new, held)
+    guarded = current.labels[IMPORT_GUARD_LABEL].split(",")
+    yield from _dropped_constraints(old, new, guarded)
     yield from _dropped_mounts(current, requested)
     is_pin_dropped = old.placement.pin_volumes and not new.placement.pin_volumes
-    if PIN in held and is_pin_dropped:
+    if PIN in guarded and is_pin_dropped:
         yield f'add "{PIN}" below x-swarmlet, which keeps it with its data'
 
 
-def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, held: list[str]) -> Iterator[str]:
+def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, guarded: list[str]) -> Iterator[str]:
     kept = parse_constraints(new.placement.constraints)
-    needed = [*parse_constraints([each for each in held if each not in ("", PIN)])]
+    needed = [*parse_constraints([each for each in guarded if each not in ("", PIN)])]
     if any(each.is_path for each in storages(old)):
         # The user may have moved the path since the import, so the present hostname counts too.
         needed += (c for c in parse_constraints(old.placement.constraints) if c.key == "node.hostname")
