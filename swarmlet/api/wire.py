@@ -33,7 +33,7 @@ SCHEDULES_PAUSED = (
     'This swarm was restored, and its schedules are paused until "swarmlet swarm resume": no backups, '
     "scheduled jobs, updates of followed images, certificate orders or notifications."
 )
-TASKS_HELD = 'waits until "swarmlet swarm restore" has finished; run it again if it was interrupted'
+WAITS_FOR_RESTORE = 'waits until "swarmlet swarm restore" has finished; run it again if it was interrupted'
 
 TICK_NS = 100_000_000
 """The unit of `RaftConfig.election_tick`."""

@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.api.wire import TASKS_HELD
+from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
@@ -111,7 +111,7 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     yield from p.node_set.refresh(p.view)
     if (p.view.cluster() or pb.Cluster()).recovery.holds_tasks:
         for task in (task for task in waiting if not task.one_off):
-            yield from _set_pending_reason(p, task, (TASKS_HELD, VOLUME))
+            yield from _set_pending_reason(p, task, (WAITS_FOR_RESTORE, VOLUME))
         waiting = [task for task in waiting if task.one_off]
     for group in _group_equivalent(waiting):
         others = []

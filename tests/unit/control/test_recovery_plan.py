@@ -5,7 +5,7 @@ import random
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.wire import TASKS_HELD
+from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.control.recovery_plan import assign_hosts, recovery_transaction
 from swarmlet.rules.volumes import VolumeKey
 from tests.builders import (
@@ -129,7 +129,7 @@ def test_no_task_gets_a_node_until_the_restore_releases_them():
         cluster.commit(hold(True))
         cluster.commit(lambda tx: tx.create(a_service("web")))
         cluster.run(60)
-        assert [(task.node_id, task.status.err) for task in cluster.tasks("web")] == [("", TASKS_HELD)]
+        assert [(task.node_id, task.status.err) for task in cluster.tasks("web")] == [("", WAITS_FOR_RESTORE)]
 
         cluster.commit(hold(False))
         cluster.run(60)

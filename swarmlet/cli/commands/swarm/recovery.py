@@ -17,7 +17,7 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.wire import SCHEDULES_PAUSED, TASKS_HELD
+from swarmlet.api.wire import SCHEDULES_PAUSED, WAITS_FOR_RESTORE
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
@@ -257,12 +257,14 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
             f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, _, task in stalled
         ]
         lack_volumes = all(
-            task is not None and task.status.err != TASKS_HELD and lost.intersection(claimable_names(task))
+            task is not None
+            and task.status.err != WAITS_FOR_RESTORE
+            and lost.intersection(claimable_names(task))
             for name, _, task in stalled
             if name not in cannot_start
         )
         if lack_volumes or time.monotonic() > deadline:
             return reasons
-        warn(reason for reason in reasons if reason not in shown and TASKS_HELD not in reason)
+        warn(reason for reason in reasons if reason not in shown and WAITS_FOR_RESTORE not in reason)
         shown.update(reasons)
         time.sleep(_POLL_SECONDS)
