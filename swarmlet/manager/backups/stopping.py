@@ -30,7 +30,7 @@ async def stop_service(
     """Returns when no task of the service runs. Raises FailedPrecondition."""
     view = store.view
 
-    def hold(tx: Transaction) -> None:
+    def mark_stopped(tx: Transaction) -> None:
         _check_nodes(tx.view, _active_tasks(tx.view, service_id))
         with editing_status(tx, service_id) as status:
             status.stopped_until.FromDatetime(deadline + MARGIN)
@@ -39,7 +39,7 @@ async def stop_service(
         found = change.current
         return isinstance(found, pb.Node) or service_id in (found.id, getattr(found, "service_id", ""))
 
-    await store.update(hold)
+    await store.update(mark_stopped)
     with store.watching(concerns) as watcher:
         while (service := view.services.get(service_id)) and (active := _active_tasks(view, service_id)):
             context = PlanContext(view, service, now())

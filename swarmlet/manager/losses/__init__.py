@@ -20,7 +20,7 @@ from swarmlet.manager.losses.comparison import compare
 from swarmlet.manager.losses.leftovers import forgotten_data
 from swarmlet.manager.losses.outcome import LossTrial
 from swarmlet.manager.losses.removed_nodes import claims_of_removed, unused_volumes
-from swarmlet.manager.losses.replicas import HeldDrains, fewer_replicas
+from swarmlet.manager.losses.replicas import DrainBudgets, fewer_replicas
 from swarmlet.manager.losses.settings import of_settings
 from swarmlet.manager.losses.writers import path_writers, volume_writers
 from swarmlet.manager.scheduler.trial import run_in_slices
@@ -51,7 +51,7 @@ def losses_in_steps(
     """
     change = ProposedChange(view, request)
     trial = LossTrial(change, now)
-    drains = HeldDrains(view, change.nodes, now)
+    drains = DrainBudgets(view, change.nodes, now)
     yield from [
         *claims_of_removed(change),
         *of_settings(change),

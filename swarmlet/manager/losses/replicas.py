@@ -58,7 +58,7 @@ def _have_own_data(outcome: Outcome) -> bool:
     return sum(bool(each - common) for each in places) >= 2
 
 
-class HeldDrains:
+class DrainBudgets:
     """The replicas that have to leave changed nodes, and their budgets. Reads the state when it is made."""
 
     def __init__(self, view: Tables, nodes: dict[str, pb.Node], now: datetime) -> None:

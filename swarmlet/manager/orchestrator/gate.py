@@ -133,7 +133,7 @@ def pass_pre_start(view: Tables, service: pb.Service, now: datetime) -> None:
 
 
 @edit
-def hold(tx: Transaction, s: PlanContext, canaries: int, slots: int, since: datetime) -> None:
+def hold_at_canaries(tx: Transaction, s: PlanContext, canaries: int, slots: int, since: datetime) -> None:
     """Holds the rollout, and says what happens next."""
     if (service := unchanged_service(tx, s.service)) is None:
         return
@@ -141,10 +141,10 @@ def hold(tx: Transaction, s: PlanContext, canaries: int, slots: int, since: date
         changed.gate.held_at.FromDatetime(since)
         changed.gate.keeps_canaries = False
         changed.update_status.state = pb.UPDATE_STATE_HELD
-        changed.update_status.message = hold_message(s, canaries, slots, since)
+        changed.update_status.message = canary_hold_message(s, canaries, slots, since)
 
 
-def hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> str:
+def canary_hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> str:
     name, wait = s.service.spec.name, s.canary_wait
     ending = f". It goes on by itself at {since + wait:%Y-%m-%d %H:%M:%S} UTC" if wait else ""
     return (
@@ -154,7 +154,7 @@ def hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> 
 
 
 @edit
-def interrupt_hold(tx: Transaction, s: PlanContext) -> None:
+def interrupt_canary_hold(tx: Transaction, s: PlanContext) -> None:
     """Shows a held update as updating again, for the time that further canaries take."""
     if (service := unchanged_service(tx, s.service)) is not None:
         with tx.edit(service) as changed:

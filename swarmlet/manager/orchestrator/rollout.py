@@ -142,11 +142,11 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> 
     elif any(map(_is_in_progress, canaries)):
         _advance(s, canaries, plan)
         if is_held:
-            plan.edits.append(gate.interrupt_hold(s))
+            plan.edits.append(gate.interrupt_canary_hold(s))
     elif not is_held and not _is_monitor_over(s, canaries, plan):
         return
     elif not s.service.gate.rotated_secrets:
-        _hold(s, len(canaries), len(judged), plan)
+        _hold_at_canaries(s, len(canaries), len(judged), plan)
     elif failed := plan_rotation(s, [slot.slot for slot in others], plan):
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_PAUSED, _reason(s, failed)))
 
@@ -166,15 +166,15 @@ def _candidates(s: PlanContext, outdated: list[_Slot]) -> list[_Slot]:
     )
 
 
-def _hold(s: PlanContext, canaries: int, slots: int, plan: ReconcilePlan) -> None:
+def _hold_at_canaries(s: PlanContext, canaries: int, slots: int, plan: ReconcilePlan) -> None:
     status, since = s.service.update_status, time_of(s.service.gate.held_at)
     # After a clock was set back the wait begins again: it must not end early.
     if status.state != pb.UPDATE_STATE_HELD or since > s.now + CLOCK_SLACK:
-        plan.edits.append(gate.hold(s, canaries, slots, s.now))
+        plan.edits.append(gate.hold_at_canaries(s, canaries, slots, s.now))
     elif s.canary_wait and s.now >= since + s.canary_wait:
         plan.edits.append(gate.promote(s))
-    elif status.message != gate.hold_message(s, canaries, slots, since):
-        plan.edits.append(gate.hold(s, canaries, slots, since))
+    elif status.message != gate.canary_hold_message(s, canaries, slots, since):
+        plan.edits.append(gate.hold_at_canaries(s, canaries, slots, since))
     elif s.canary_wait:
         plan.requeue_at(since + s.canary_wait)
 
