@@ -51,10 +51,12 @@ class Contents:
         """Notes entries that are left out, since they are secrets."""
         self.changes.secrets = {path for path in paths if self._owner(path) is not Owner.SERVER}
 
-    def pack(self, entries: Sequence[folders.Entry], *, is_blind: bool, removes_untracked: bool) -> bytes:
+    def pack(
+        self, entries: Sequence[folders.Entry], *, lacks_archive: bool, removes_untracked: bool
+    ) -> bytes:
         """Packs the entries, and the deployed files that must stay.
 
-        `is_blind` says that a volume has files of the project, although no service has an archive of them.
+        `lacks_archive` says that a volume has files of the project, but no service has an archive of them.
         """
         members = {entry[0]: self._version(entry) for entry in entries}
         if self._deployed and self._checkout:
@@ -72,15 +74,19 @@ class Contents:
             removes_untracked,
         ).carry_over(members)
         every = {*members, *self._before}
-        self.edited = [path for path in every if _seen(members.get(path)) != _seen(self._before.get(path))]
+        self.edited = [
+            path
+            for path in every
+            if _visible_content(members.get(path)) != _visible_content(self._before.get(path))
+        ]
         self.databases = {path for path, each in members.items() if folders.begins_database(path, each.data)}
         if not self._deployed and self._sources.was_sent(self._source):
             self.changes.uncompared = self.changes.unowned
-        if is_blind:
+        if lacks_archive:
             return pack(Archive(members, os.urandom(8).hex()))
         for data, archive in self._deployed.items():
             # A commit alone, or an upgrade of Swarmlet, must not replace the tasks.
-            if _is_as_good(archive.members, members):
+            if _is_equivalent(archive.members, members):
                 return data
         return pack(Archive(members, next((each.generation for each in self._deployed.values()), "")))
 
@@ -153,12 +159,12 @@ class Contents:
         )
 
 
-def _seen(member: Member | None) -> object:
+def _visible_content(member: Member | None) -> object:
     """What a task sees of a file; None for a folder."""
     return None if member is None or member.is_folder else member.content
 
 
-def _is_as_good(deployed: Mapping[Path, Member], members: Mapping[Path, Member]) -> bool:
+def _is_equivalent(deployed: Mapping[Path, Member], members: Mapping[Path, Member]) -> bool:
     """Whether the deployed archive has the same files, and calls none tracked that no longer is."""
     return deployed.keys() == members.keys() and all(
         old.content == members[path].content and (old.git != TRACKED or members[path].git == TRACKED)

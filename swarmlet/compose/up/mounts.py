@@ -203,13 +203,13 @@ class Mounts:
         source = Path(mount["source"])
         volume = self._sources.volume_name(source)
         node = self._deployed.older_holders.get(volume)
-        if node and self._sources.kinds[source] is Kind.FOLDER and self._is_blind(source):
+        if node and self._sources.kinds[source] is Kind.FOLDER and self._lacks_archive(source):
             self.risks.setdefault(service, []).append(
                 f"{node} would delete from volume {volume} what was once sent from {self._shown(mount)} and "
                 f"is not sent now, also uploads that git does not track: upgrade Swarmlet on {node} first"
             )
 
-    def _is_blind(self, source: Path) -> bool:
+    def _lacks_archive(self, source: Path) -> bool:
         """Whether a volume has files from there, and no service has the archive that lists them."""
         has_volume = self._sources.volume_name(source) in self._deployed.folders
         return has_volume and self._relative(source) not in self._deployed.sources
@@ -492,10 +492,10 @@ class Mounts:
     def _pack_folder(
         self, key: str, name: str, source: Path, hidden: Set[Path]
     ) -> tuple[bytes, list[folders.Entry]]:
-        is_volume, is_blind = self._sources.kinds[source] is Kind.FOLDER, self._is_blind(source)
+        is_volume, lacks_archive = self._sources.kinds[source] is Kind.FOLDER, self._lacks_archive(source)
         deployed = self._deployed.archives.get(self._relative(source), list)()
         # A volume that was removed takes its files with it.
-        if not deployed and (is_blind or not is_volume):
+        if not deployed and (lacks_archive or not is_volume):
             deployed = self._left_by_down(name)
         contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
         found = contents.list_entries()
@@ -507,7 +507,7 @@ class Mounts:
         entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
         if is_volume:
             entries = folders.without_scratch(entries)
-        data = contents.pack(entries, is_blind=is_blind, removes_untracked=self._removes_untracked)
+        data = contents.pack(entries, lacks_archive=lacks_archive, removes_untracked=self._removes_untracked)
         volume = self._sources.volume_name(source)
         self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
         return data, entries

@@ -134,7 +134,7 @@ class Nesting:
             is_of_files = any(not mount.get(LOCAL) for _, mount in own)
             steps = self._steps_to_join(path, places) if is_of_files else []
             for place in (place for place in places if steps and not place.mount["read_only"]):
-                self._note(path, place, _in_turn(steps))
+                self._note(path, place, _how_to_share(steps))
             return
         if not own and sources.volume_name(path) not in self._deployed.volumes:
             return
@@ -142,7 +142,7 @@ class Nesting:
         steps = self._steps_to_join(path, [*places, *written])
         for place in places:
             if steps and not self._has_had(path, place):
-                self._note(path, place, _in_turn(steps))
+                self._note(path, place, _how_to_share(steps))
             else:
                 sources.mounts[place.service].append(self._as_inner(path, place, marks))
         for place in written:
@@ -151,7 +151,7 @@ class Nesting:
                 mounts[mounts.index(place.mount)] = self._as_inner(path, place, {})
             elif self._writers(path, [place]):
                 mounts.remove(place.mount)
-                self._note(path, place, _in_turn(steps))
+                self._note(path, place, _how_to_share(steps))
 
     def _as_inner(self, path: Path, place: _Place, marks: Mapping[str, Any]) -> Mount:
         """A deployed mount stays as it is: a new label would replace the service's tasks."""
@@ -273,7 +273,7 @@ def _constraints(service: Mapping[str, Any]) -> set[str]:
     return set(service.get("deploy", {}).get("placement", {}).get("constraints", ()))
 
 
-def _in_turn(steps: Sequence[str]) -> str:
+def _how_to_share(steps: Sequence[str]) -> str:
     return (
         f'To share it, {", then ".join(steps)}, and "swarmlet compose up". The files of both are then in one '
         "folder; of two with the same name, one ends in .conflict-ID"

@@ -59,7 +59,7 @@ class Owners:
     def has_pattern_in(self, source: Path, folder: Path, owner: Owner) -> bool:
         """Whether a pattern of that owner is about files in the folder, which lies in `source`."""
         inner = (each for each in self._patterns(source) if len(each.parts) > len(folder.parts))
-        return any(self._entries[each] is owner and _begins_alike(each, folder) for each in inner)
+        return any(self._entries[each] is owner and _prefix_matches(each, folder) for each in inner)
 
     def has_own_pattern(self, source: Path, owner: Owner) -> bool:
         """Whether a pattern of that owner lies in the mounted folder, and in no mount inside it."""
@@ -95,10 +95,10 @@ def matches(pattern: Path, path: Path) -> bool:
     """Whether the pattern covers the file. `*` is any part of one name, and a final `/*` all in a folder."""
     depth, pattern_depth = len(path.parts), len(pattern.parts)
     is_deep_enough = depth >= pattern_depth if pattern.name == WILDCARD else depth == pattern_depth
-    return is_deep_enough and _begins_alike(pattern, path)
+    return is_deep_enough and _prefix_matches(pattern, path)
 
 
-def _begins_alike(pattern: Path, path: Path) -> bool:
+def _prefix_matches(pattern: Path, path: Path) -> bool:
     return all(
         _expression(each).fullmatch(name) for each, name in zip(pattern.parts, path.parts, strict=False)
     )

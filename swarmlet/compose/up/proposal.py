@@ -110,8 +110,8 @@ def _for_folder(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
     source = changes.source
     data = changes.withheld | changes.secrets
     is_untracked = changes.unowned and not sources.tracked_files(source)
-    files = {source} if is_untracked else _fewer(changes.unowned - data)
-    data = _fewer(data) if files.isdisjoint(_fewer(data)) else data
+    files = {source} if is_untracked else _collapse_siblings(changes.unowned - data)
+    data = _collapse_siblings(data) if files.isdisjoint(_collapse_siblings(data)) else data
     for owner, paths in ((Owner.PROJECT, files), (Owner.SERVER, data)):
         patterns = {path: pattern_for(path, str) for path in paths}
         for path in paths:
@@ -123,7 +123,7 @@ def _for_folder(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
                 yield Entry(_printable(pattern_for(path, sources.shown)), owner, sources.shown(source))
 
 
-def _fewer(paths: set[Path]) -> set[Path]:
+def _collapse_siblings(paths: set[Path]) -> set[Path]:
     crowded = {
         each for each, count in Counter(path.parent for path in paths).items() if count > _SIBLINGS_MAX
     }

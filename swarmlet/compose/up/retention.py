@@ -48,14 +48,16 @@ class Retention:
             elif os.path.lexists(path) and not path.is_dir():
                 # It is left here, or lies in a folder for data whose volume has yet to take it over.
                 self._add(members, path, member._replace(git=UNTRACKED) if has_git else member)
-            elif path in committed or self._may_go(path, present) or not self._add(members, path, member):
+            elif (
+                path in committed or self._is_removable(path, present) or not self._add(members, path, member)
+            ):
                 self.changes.removed.add(path)
             elif self._owner(path) is not Owner.SERVER:
                 self.changes.kept.add(path)
         guessed = (path for path in self.changes.kept if self._owner(path) is None)
         self.changes.protected = set(filter(self._looks_like_data, guessed))
 
-    def _may_go(self, path: Path, present: Set[Path | None]) -> bool:
+    def _is_removable(self, path: Path, present: Set[Path | None]) -> bool:
         """Whether a deployed file that this checkout lacks is removed."""
         git, owner = self.deployed[path].git, self._owner(path)
         if git == TRACKED:

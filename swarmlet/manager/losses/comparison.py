@@ -116,8 +116,8 @@ class _Comparison:
             for node_id in new_nodes:
                 if self._shares(data, node_id):
                     continue
-                if self._is_fit_to_go_on(data, data.name, node_id):
-                    yield self._goes_on(data, data.name, node_id)
+                if self._has_current_data(data, data.name, node_id):
+                    yield self._risk_of_other_data(data, data.name, node_id)
                 else:
                     how = how_to_copy(self.view, data.name, data.node_id, data.name, node_id)
                     yield self._left_behind(data, f"keep it on {self._host(data)}; or {how}")
@@ -149,7 +149,7 @@ class _Comparison:
             # The change only stops or removes the service. The loss would come with a later start.
             yield self._forgotten(data)
         elif not self._fits(data.node_id) and self._is_sent_back(data, node_id):
-            yield self._goes_on(data, data.name, node_id)
+            yield self._risk_of_other_data(data, data.name, node_id)
         else:
             yield self._left_behind(data, self._how_to_stay(slot, data, successor))
 
@@ -231,7 +231,7 @@ class _Comparison:
         If only the scheduler's choice leads there, that is a loss: the data on that node may be old.
         """
         is_chosen = self.placement.constraints != self.former.task_template.placement.constraints
-        return is_chosen and self._is_fit_to_go_on(data, data.name, node_id)
+        return is_chosen and self._has_current_data(data, data.name, node_id)
 
     # ---- another mount
 
@@ -259,10 +259,10 @@ class _Comparison:
         else:
             # The target has changed too. Only a volume that a user has filled can stand for the data then.
             candidates = [name for name in added if filled_at(self.view, name, node_id)]
-        fit = [name for name in candidates if self._is_fit_to_go_on(data, name, node_id)]
+        fit = [name for name in candidates if self._has_current_data(data, name, node_id)]
         for name in fit:
             if not self._is_stale_copy(slot, data, name, node_id):
-                return self._goes_on(data, name, node_id)
+                return self._risk_of_other_data(data, name, node_id)
         gets = f"would get {new} at" if new is not None else "would have no mount at"
         whose = f" of service {self.former.name}" if self.is_renamed else ""
         old = f"a {data}" if data.is_unnamed else data
@@ -298,7 +298,7 @@ class _Comparison:
         )
         return is_current and data.name in node.description.volumes.empty
 
-    def _is_fit_to_go_on(self, data: Data, name: str, node_id: str) -> bool:
+    def _has_current_data(self, data: Data, name: str, node_id: str) -> bool:
         """Whether that volume or path has data, and a user has not filled the slot's present one later."""
         new_at = filled_at(self.view, name, node_id)
         present_at = filled_at(self.view, data.name, data.node_id) or 0
@@ -324,7 +324,7 @@ class _Comparison:
 
     # ---- words
 
-    def _goes_on(self, data: Data, name: str, node_id: str) -> pb.Loss:
+    def _risk_of_other_data(self, data: Data, name: str, node_id: str) -> pb.Loss:
         text = (
             f"service {self.name} goes on with {describe_claimed(name)} on {self.view.hostname(node_id)}, "
             f"which has data already. Its {data} stays on {self._host(data)}"

@@ -101,14 +101,14 @@ class LossTrial(Trial):
         for outcome, service in zip(lasting, services, strict=True):
             if not outcome.is_idle:
                 yield from self._replace_tasks(outcome, service)
-        yield from self._schedule_warily()
+        yield from self._schedule_worst_case()
         # Afterwards, so that they take no room from tasks that start now.
         for outcome in lasting:
             if outcome.is_idle:
                 yield from self._start_later(outcome)
-        yield from self._schedule_warily()
+        yield from self._schedule_worst_case()
         if self._bring_nodes_back():
-            yield from self._schedule_warily()
+            yield from self._schedule_worst_case()
 
     def successor(self, outcome: Outcome, slot: Slot) -> pb.Task | None:
         return self.view.tasks.get(outcome.successor_ids.get(slot, ""))
@@ -249,7 +249,7 @@ class LossTrial(Trial):
             outcome.successor_ids[slot] = self.add_task(service, slot)
             yield
 
-    def _schedule_warily(self) -> Iterator[None]:
+    def _schedule_worst_case(self) -> Iterator[None]:
         """Runs the scheduler so that a task meets its data only if something leads it there.
 
         Among equal nodes, the scheduler chooses by their load, which will be another when the task starts.
@@ -301,7 +301,7 @@ def _affected(change: ProposedChange) -> Iterator[Outcome]:
         current = view.services.by_name(spec.name)
         if current is None:
             yield Outcome(change.renamed.get(spec.name) or _removed_namesake(view, spec), spec)
-        elif _matters(current.spec, spec):
+        elif _may_affect_data(current.spec, spec):
             yield Outcome(current, spec)
     succeeded = {service.id for service in change.renamed.values()}
     for service in change.removed.values():
@@ -322,7 +322,7 @@ def _affected(change: ProposedChange) -> Iterator[Outcome]:
                 yield Outcome(service, spec)
 
 
-def _matters(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
+def _may_affect_data(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
     old = current.task_template
     new = spec.task_template
     if is_stopped(current) and is_stopped(spec):
