@@ -6,15 +6,15 @@ Every story ends whole: what is broken is healed, and everything that the judge 
 
 from __future__ import annotations
 
-import functools
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 from swarmlet.api import pb, taskstate
 from tests.sim.harness.checks.final_checks import broken_promises, differences
 from tests.sim.harness.runs.clusterruns import exceptions_are_violations
-from tests.sim.harness.world.clock import run_virtually
 from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
 from tests.sim.harness.world.users import Promises, User, Watching
 
@@ -121,27 +121,15 @@ class Scenario:
         return [*differences(world, self._watching), *broken_promises(world, self.promises)]
 
 
-def story(**options: Any) -> Callable[[Callable[[Scenario], Awaitable[None]]], Callable[[], None]]:
-    """Makes a test of a story; `options` are those of `ClusterWorld`."""
-
-    def decorate(tell: Callable[[Scenario], Awaitable[None]]) -> Callable[[], None]:
-        async def play() -> None:
-            world = ClusterWorld(tell.__name__, **options)
-            with exceptions_are_violations(world):
-                try:
-                    stage = Scenario(world)
-                    await stage.begin()
-                    await tell(stage)
-                    await stage.end()
-                finally:
-                    world.close()
-
-        def test() -> None:
-            run_virtually(play)
-
-        functools.update_wrapper(test, tell)
-        # What pytest would take for fixtures are the story's own parameters.
-        del test.__wrapped__  # type: ignore[attr-defined]
-        return test
-
-    return decorate
+@asynccontextmanager
+async def cluster(name: str, directory: Path, **options: Any) -> AsyncIterator[Scenario]:
+    """A setting for `story`. The test's name is the seed; `options` are those of `ClusterWorld`."""
+    world = ClusterWorld(name, **options)
+    with exceptions_are_violations(world):
+        try:
+            stage = Scenario(world)
+            await stage.begin()
+            yield stage
+            await stage.end()
+        finally:
+            world.close()

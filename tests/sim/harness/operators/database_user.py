@@ -1,43 +1,31 @@
-"""Stories of a user who has deployed a database on a simulated swarm, and does what the commands say."""
+"""A user who has deployed a database on a simulated swarm, and does what the commands say."""
 
 from __future__ import annotations
 
 import re
-
-import pytest
+from contextlib import asynccontextmanager
 
 from swarmlet.api import pb
 from tests.sim.harness.checks.ledger import SHARE
 from tests.sim.harness.operators.project_operator import deployed
 from tests.sim.harness.runs.search import without_collection
-from tests.sim.harness.world.clock import run_virtually
 from tests.sim.harness.world.clusterworld import run_in
 from tests.sim.harness.world.volumes import Copy
 
 
-def story(*places):
-    """Runs the coroutine once for each first deployment, and then checks that nothing was lost unasked."""
-
-    def decorate(test):
-        async def play(files, directory):
-            async with deployed(directory, **files) as operator:
-                try:
-                    await test(User(operator))
-                    assert not operator.world.invariants.violations, operator.world.invariants.violations
-                except AssertionError as error:
-                    raise AssertionError("\n".join([*operator.story, str(error)])) from error
-
-        @pytest.mark.parametrize("files", places, ids=lambda files: "-".join(map(str, files.values())))
-        def run(files, tmp_path):
-            with without_collection():
-                run_virtually(lambda: play(files, tmp_path))
-
-        return run
-
-    return decorate
+@asynccontextmanager
+async def database(name, directory, **files):
+    """A setting for `story`: deploys the database from `files`, and checks that nothing was lost unasked."""
+    with without_collection():
+        async with deployed(directory, **files) as operator:
+            try:
+                yield DatabaseUser(operator)
+                assert not operator.world.invariants.violations, operator.world.invariants.violations
+            except AssertionError as error:
+                raise AssertionError("\n".join([*operator.story, str(error)])) from error
 
 
-class User:
+class DatabaseUser:
     def __init__(self, operator):
         self.operator = operator
         self.ledger = operator.ledger

@@ -3,7 +3,7 @@
 import asyncio
 
 from swarmlet.api import pb
-from tests.sim.harness.scenario import story
+from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec
 
 AFFECTED, OTHERS = "w0", ["m0", "m1", "m2"]

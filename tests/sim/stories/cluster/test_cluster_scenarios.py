@@ -7,7 +7,8 @@ from datetime import timedelta
 
 from swarmlet.api import pb
 from swarmlet.manager.returning_tasks import RETURN_WINDOW
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec
 
 

@@ -6,7 +6,8 @@ import asyncio
 
 from swarmlet.api import pb
 from swarmlet.rules.disks import FULL, READ_ONLY
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.engine import DISK_CHECK_SECONDS
 from tests.sim.harness.world.users import a_spec
 from tests.sim.harness.world.volumes import VolumeEngine

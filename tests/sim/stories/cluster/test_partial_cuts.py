@@ -10,7 +10,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.control.quorum_errors import NO_LEADER, lost_seconds
 from swarmlet.manager.dispatcher.transports.relay import LINK_SECONDS
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.cluster_hosts import manager_on
 from tests.sim.harness.world.users import a_spec
 

@@ -6,7 +6,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.cluster_hosts import manager_on
 
 

@@ -15,9 +15,10 @@ import yaml
 from swarmlet.api import pb
 from swarmlet.cli.wait import published_ports
 from swarmlet.compose.up import deployed
+from tests.sim.harness.operators.web_operator import OneShotEngine, web_project
+from tests.sim.harness.story import story
 from tests.sim.harness.world.cluster_hosts import EPOCH, manager_on
 from tests.sim.harness.world.clusterworld import run_in
-from tests.sim.stories.compose.test_daily_work import OneShotEngine, story
 from tests.simulated import Behaviour
 from tests.unit.compose.up.temporary_projects import commit, git
 
@@ -37,7 +38,7 @@ def last_one_off(shop):
     return max((task for task in known if task.one_off), key=lambda task: task.created_at.ToNanoseconds())
 
 
-@story
+@story(web_project)
 async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(shop):
     assert "compose up" not in await shop.compose("restart", "web")
 
@@ -55,7 +56,7 @@ async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(sho
     assert shop.files_of_web() == (b"two", b"two")
 
 
-@story
+@story(web_project)
 async def test_other_edits_are_named_and_not_brought(shop):
     shop.write(**{"web.conf": "two"})
     edit(shop, web={"image": "ok:2", "environment": {"A": "b"}})
@@ -68,7 +69,7 @@ async def test_other_edits_are_named_and_not_brought(shop):
     assert "differ" not in await shop.compose("exec", "--detach", "db", "true")
 
 
-@story
+@story(web_project)
 async def test_commands_need_neither_variables_nor_files(shop):
     edit(shop, web={"image": "ok:${TAG:?}"})
     assert "Using what is deployed" in await shop.compose("restart", "web")
@@ -81,7 +82,7 @@ async def test_commands_need_neither_variables_nor_files(shop):
     assert not shop.images()
 
 
-@story
+@story(web_project)
 async def test_run_keeps_the_deployed_values_of_variables_that_are_not_set(shop):
     shop.services["web"]["environment"] = {"URL": "db://me:${SHOP_PASSWORD}@db"}
     shop.write(**{".env": "SHOP_PASSWORD=hush"})
@@ -100,7 +101,7 @@ async def test_run_keeps_the_deployed_values_of_variables_that_are_not_set(shop)
     assert last_one_off(shop).spec.container_spec.env == ["SHOP_PASSWORD=hush"]
 
 
-@story
+@story(web_project)
 async def test_run_has_the_edits_and_changes_no_service(shop):
     before = {service.id: service.spec_version.index for service in shop._view.services}
     shop.write(**{"web.conf": "two"})
@@ -117,7 +118,7 @@ async def test_run_has_the_edits_and_changes_no_service(shop):
     assert shop.files_of_web() == (b"one", b"two")
 
 
-@story
+@story(web_project)
 async def test_run_starts_the_dependencies_of_a_service_that_is_not_deployed(shop):
     edit(
         shop, tool={"image": "once:1", "profiles": ["tools"], "depends_on": ["db"], "volumes": ["data:/data"]}
@@ -140,7 +141,7 @@ async def test_run_starts_the_dependencies_of_a_service_that_is_not_deployed(sho
     assert await shop.world.until(lambda: not any(task.one_off for task in shop._view.tasks), 30)
 
 
-@story
+@story(web_project)
 async def test_down_ends_a_service_before_those_that_it_needs(shop):
     await shop.up(web="stubborn:1")
     (db,) = shop.tasks("db")
@@ -158,7 +159,7 @@ async def test_down_ends_a_service_before_those_that_it_needs(shop):
     assert (shop.stopped, left) == (["web", "web", "db"], [])
 
 
-@story
+@story(web_project)
 async def test_down_of_a_service_takes_those_that_depend_on_it(shop):
     await shop.up(cache="ok:1")
 
@@ -168,7 +169,7 @@ async def test_down_of_a_service_takes_those_that_depend_on_it(shop):
     assert sorted(service.spec.name for service in shop._view.services) == ["shop_cache", "shop_db"]
 
 
-@story
+@story(web_project)
 async def test_a_service_that_runs_to_completion_does_not_inherit_a_health_check(shop):
     await shop.up("migrate")
 
@@ -176,7 +177,7 @@ async def test_a_service_that_runs_to_completion_does_not_inherit_a_health_check
     assert (checks, shop.started) == ([["NONE"], []], [])
 
 
-@story
+@story(web_project)
 async def test_rollback_refuses_to_go_back_to_a_removed_service(shop):
     shop.services["web"]["environment"] = {"QUEUE": "redis://redis:6379"}
     await shop.up(redis="ok:1")
@@ -192,7 +193,7 @@ async def test_rollback_refuses_to_go_back_to_a_removed_service(shop):
     assert shop.spec("web").task_template.container_spec.env == ["QUEUE=redis://redis:6379"]
 
 
-@story
+@story(web_project)
 async def test_up_fails_if_another_deployment_has_overtaken_it(shop):
     async def overtake():
         assert await shop.world.until(
@@ -213,7 +214,7 @@ async def test_up_fails_if_another_deployment_has_overtaken_it(shop):
     assert "another deployment has changed shop_web meanwhile" in output
 
 
-@story
+@story(web_project)
 async def test_restart_does_not_bring_the_files_of_a_release_that_was_rolled_back(shop):
     commit(shop._directory, {"web.conf": "broken"})
     await shop.up()
@@ -228,7 +229,7 @@ async def test_restart_does_not_bring_the_files_of_a_release_that_was_rolled_bac
     assert shop.files_of_web() == (b"one", b"mended")
 
 
-@story
+@story(web_project)
 async def test_restart_brings_no_edit_together_with_an_outdated_file(shop):
     (shop._directory / "site").mkdir()
     commit(shop._directory, {"site/a": "colleague's", "site/b": "one"})
@@ -244,7 +245,7 @@ async def test_restart_brings_no_edit_together_with_an_outdated_file(shop):
     assert "web: bringing site/b." in await shop.compose("restart", "web")
 
 
-@story
+@story(web_project)
 async def test_up_does_not_blank_deployed_values_for_variables_that_are_not_set(shop):
     shop.services["web"]["environment"] = {"A": "db://${PASS_A}@db", "B": "${NEVER_SET}", "C": "10"}
     shop.services["db"]["command"] = "--password ${PASS_B}"
@@ -263,7 +264,7 @@ async def test_up_does_not_blank_deployed_values_for_variables_that_are_not_set(
     assert "A=db://@db" in shop.spec("web").task_template.container_spec.env
 
 
-@story
+@story(web_project)
 async def test_an_unset_variable_is_noticed_wherever_it_is_used(shop):
     web = {
         "image": "ok:1",
@@ -300,7 +301,7 @@ async def test_an_unset_variable_is_noticed_wherever_it_is_used(shop):
     assert "have values for D, which would be emptied" in await shop.compose(*up, status=1)
 
 
-@story
+@story(web_project)
 async def test_values_that_an_earlier_release_has_deployed_are_not_emptied(shop):
     shop.services["web"]["environment"] = {"A": "db://${USER_A}:${PASS_A}@db", "B": "${NEVER_SET}"}
     shop.write(**{".env": "USER_A=me\nPASS_A=hush"})
@@ -312,7 +313,7 @@ async def test_values_that_an_earlier_release_has_deployed_are_not_emptied(shop)
     assert "have values for PASS_A, USER_A, which" in await shop.up(status=1)
 
 
-@story
+@story(web_project)
 async def test_a_config_that_an_earlier_release_has_deployed_is_not_emptied(shop):
     content = {
         "services": {"web": {"image": "ok:1", "configs": ["settings"]}},
@@ -328,7 +329,7 @@ async def test_a_config_that_an_earlier_release_has_deployed_is_not_emptied(shop
     assert "have values for PASS, which" in await shop.compose(*up, status=1)
 
 
-@story
+@story(web_project)
 async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(shop):
     checkout = shop._directory / "shop-main"
     shutil.copytree(shop._directory, checkout, ignore=lambda *_: ["shop-main"])
@@ -343,7 +344,7 @@ async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(sho
         assert "name: shop" not in await shop.run(*words, *up)
 
 
-@story
+@story(web_project)
 async def test_the_advice_for_several_writers_works_in_a_project(shop):
     refusal = await shop.up("--scale", "db=3", status=1)
     assert "--single-writer" not in refusal
@@ -352,7 +353,7 @@ async def test_the_advice_for_several_writers_works_in_a_project(shop):
     await shop.up("--scale", "db=3")
 
 
-@story
+@story(web_project)
 async def test_commands_say_when_they_include_a_service_of_another_profile(shop):
     shop.services["tool"] = {"image": "ok:1", "profiles": ["tools"]}
     await shop.up("tool")
@@ -362,7 +363,7 @@ async def test_commands_say_when_they_include_a_service_of_another_profile(shop)
         assert "whose profile is not enabled: tool" in await shop.compose(verb)
 
 
-@story
+@story(web_project)
 async def test_up_and_restart_hold_back_an_older_untracked_file_until_it_is_touched(shop):
     await shop.up()
     shop.write(**{"web.conf": "of last week"})
@@ -377,7 +378,7 @@ async def test_up_and_restart_hold_back_an_older_untracked_file_until_it_is_touc
     assert shop.files_of_web() == (b"one", b"of last week")
 
 
-@story
+@story(web_project)
 async def test_a_rollback_names_the_files_that_it_brings_back_where_tasks_write(shop):
     commit(shop._directory, {"site/index": "", "site/install": ""})
     shop.services["web"]["volumes"].append("./site:/site")
@@ -391,7 +392,7 @@ async def test_a_rollback_names_the_files_that_it_brings_back_where_tasks_write(
     assert "./site: the rollback brings back install, even if a task" in await shop.compose("rollback")
 
 
-@story
+@story(web_project)
 async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
     shop.write(**{"web.conf": "tracked"})
     commit(shop._directory, {".gitignore": "*.key\n", "conf/site": "", "conf/big.key": os.urandom(1_100_000)})
@@ -411,7 +412,7 @@ async def test_down_keeps_untracked_files_for_a_checkout_that_lacks_them(shop):
     assert not shop._view.configs
 
 
-@story
+@story(web_project)
 async def test_down_does_not_let_older_files_replace_newer_ones_without_git(shop):
     shop.services["web"]["volumes"] += ["./conf:/conf:ro", "./htpasswd:/htpasswd:ro"]
     (shop._directory / "conf").mkdir()
@@ -428,7 +429,7 @@ async def test_down_does_not_let_older_files_replace_newer_ones_without_git(shop
     assert "./htpasswd: NOT sent, since the deployed files are newer: htpasswd" in output
 
 
-@story
+@story(web_project)
 async def test_up_says_first_that_a_checkout_lacks_the_deployed_commit(shop):
     folder = shop._directory
     for version in ("two", "three"):
@@ -448,7 +449,7 @@ async def test_up_says_first_that_a_checkout_lacks_the_deployed_commit(shop):
     assert shop.files_of_web()[1] == b"a colleague's"
 
 
-@story
+@story(web_project)
 async def test_the_missing_commit_is_still_named_after_a_restart_or_a_partial_deployment(shop):
     folder = shop._directory
     commit(folder, {"web.conf": "two"})
@@ -468,7 +469,7 @@ async def test_the_missing_commit_is_still_named_after_a_restart_or_a_partial_de
     assert "lacks commit" not in await shop.up()
 
 
-@story
+@story(web_project)
 async def test_a_restart_that_brings_files_hides_no_setting_of_a_flag(shop):
     await shop.run("service", "update", "--label-add", "team=a", "shop_web")
     shop.write(**{"web.conf": "two"})
@@ -477,7 +478,7 @@ async def test_a_restart_that_brings_files_hides_no_setting_of_a_flag(shop):
     assert "changed outside the files: deploy.labels.team. " in await shop.up("--dry-run")
 
 
-@story
+@story(web_project)
 async def test_up_awaits_a_slow_start_and_tells_it_from_one_that_never_ends(shop):
     async def up(version, *, listens_after, status=0):
         ready_at = loop.time() + listens_after

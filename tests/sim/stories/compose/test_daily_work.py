@@ -3,121 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-import random
 
-import yaml
-
-from swarmlet.api.taskstate import is_running
-from tests.sim.harness.operators.operator_base import WAIT_TIMEOUT, Operator
-from tests.sim.harness.runs.clusterruns import exceptions_are_violations
-from tests.sim.harness.world.clock import run_virtually
-from tests.sim.harness.world.clusterworld import ClusterWorld
-from tests.sim.harness.world.engine import Engine
-from tests.simulated import Behaviour
+from tests.sim.harness.operators.web_operator import web_project
+from tests.sim.harness.story import story
 
 
-class OneShotEngine(Engine):
-    """Tasks of the image `once` complete."""
-
-    def _behaviour_of_image(self, task):
-        is_once = task.spec.container_spec.image.startswith("once")
-        return Behaviour(run_seconds=1.0, exit_code=0) if is_once else super()._behaviour_of_image(task)
-
-
-class ProjectOperator(Operator):
-    """web waits for migrate, and that for db."""
-
-    async def start(self):
-        await self.world.form()
-        self.started = []
-        """The services of the tasks that have started since the last command began."""
-        self.stopped = []
-        invariants = self.world.invariants
-        for event, seen in (("task_started", self.started), ("task_stopping", self.stopped)):
-            setattr(invariants, event, functools.partial(self._note, seen, getattr(invariants, event)))
-        self.services = {
-            "db": {"image": "ok:1", "volumes": ["data:/data"]},
-            "migrate": {"image": "once:1", "depends_on": ["db"]},
-            "web": {
-                "image": "ok:1",
-                "depends_on": {"migrate": {"condition": "service_completed_successfully"}},
-                "secrets": ["password"],
-                "volumes": ["./web.conf:/web.conf:ro"],
-                "deploy": {"replicas": 2},
-            },
-        }
-        self.write(password="one", **{"web.conf": "one"})
-        self.first = await self.up()
-
-    def _note(self, seen, original, host, task_id):
-        seen.append(self.world.hosts[host].engine.known[task_id].service_name.removeprefix("shop_"))
-        original(host, task_id)
-
-    def write(self, **files):
-        for name, text in files.items():
-            (self._directory / name).write_text(text)
-
-    async def up(self, *flags, status=0, **images):
-        for key, image in images.items():
-            self.services.setdefault(key, {})["image"] = image
-        content = {"services": self.services, "secrets": {"password": {"file": "./password"}}}
-        self.write(**{"compose.yaml": yaml.safe_dump({**content, "volumes": {"data": {}, "other": {}}})})
-        return await self.compose("up", "--pull=never", *WAIT_TIMEOUT, *flags, status=status)
-
-    async def compose(self, *words, status=0):
-        project = ("--project-directory", str(self._directory), "-p", "shop")
-        return await self.run("compose", *project, *words, status=status)
-
-    async def run(self, *words, status=0):
-        self.started.clear()
-        self.stopped.clear()
-        result = await self._run(*words)
-        assert result.status == status, "\n".join(self.story)
-        return result.stdout + result.stderr
-
-    def spec(self, key):
-        return self._view.services.by_name(f"shop_{key}").spec
-
-    def tasks(self, key):
-        return [task for task in self._view.tasks if task.service_name == f"shop_{key}" and is_running(task)]
-
-    def images(self):
-        return " ".join(task.spec.container_spec.image for key in ("db", "web") for task in self.tasks(key))
-
-    def files_of_web(self):
-        container = self.tasks("web")[0].spec.container_spec
-        secret = self._view.secrets.get(container.secrets[0].secret_id)
-        return secret.spec.data, self._view.configs.get(container.configs[0].config_id).spec.data
-
-
-def story(test):
-    def run(tmp_path):
-        async def play():
-            world = ClusterWorld(
-                0,
-                managers=1,
-                workers=2,
-                heartbeat_seconds=0.5,
-                election_seconds=1.5,
-                new_engine=OneShotEngine,
-            )
-            with exceptions_are_violations(world):
-                try:
-                    shop = ProjectOperator(world, tmp_path, random.Random(0))
-                    await shop.start()
-                    await test(shop)
-                    assert not world.invariants.violations
-                    return True
-                finally:
-                    world.close()
-
-        assert run_virtually(play)
-
-    return run
-
-
-@story
+@story(web_project)
 async def test_rollback_undoes_a_deployment_in_order_with_its_files_and_keeps_the_replicas(shop):
     shop.write(password="two", **{"web.conf": "two"})
     await shop.up(db="ok:2", migrate="once:2", web="ok:2", cache="ok:2")
@@ -136,7 +27,7 @@ async def test_rollback_undoes_a_deployment_in_order_with_its_files_and_keeps_th
     assert not shop.started
 
 
-@story
+@story(web_project)
 async def test_a_failed_deployment_names_the_rollback_and_stays_one_when_it_is_tried_again(shop):
     for _ in range(2):
         output = await shop.up(db="ok:2", migrate="crash:2", web="ok:2", status=1)
@@ -151,7 +42,7 @@ async def test_a_failed_deployment_names_the_rollback_and_stays_one_when_it_is_t
     assert shop.started == ["db", "web", "web"]
 
 
-@story
+@story(web_project)
 async def test_rollback_goes_no_further_than_an_automatic_one_unless_asked(shop):
     shop.services["web"]["deploy"]["update_config"] = {"failure_action": "rollback"}
     await shop.up(web="ok:2")
@@ -165,7 +56,7 @@ async def test_rollback_goes_no_further_than_an_automatic_one_unless_asked(shop)
     assert "cannot undo 4 of the 3" in await shop.compose("rollback", "--steps", "4", status=1)
 
 
-@story
+@story(web_project)
 async def test_rollback_undoes_a_later_change_only_when_forced_and_names_removed_services(shop):
     await shop.up(cache="ok:1")
     del shop.services["cache"]
@@ -178,7 +69,7 @@ async def test_rollback_undoes_a_later_change_only_when_forced_and_names_removed
     assert shop.images() == "ok:1 ok:1 ok:1"
 
 
-@story
+@story(web_project)
 async def test_files_that_overwrite_a_change_by_hand_are_a_deployment_of_their_own(shop):
     await shop.up(db="ok:2", web="ok:2")
     await shop.run("service", "update", "--env-add", "FIX=1", "shop_web")
@@ -189,7 +80,7 @@ async def test_files_that_overwrite_a_change_by_hand_are_a_deployment_of_their_o
     assert (shop.images(), shop.spec("web").task_template.container_spec.env) == ("ok:2 ok:2 ok:2", ["FIX=1"])
 
 
-@story
+@story(web_project)
 async def test_rollback_refuses_to_leave_data_behind(shop):
     shop.services["db"]["volumes"] = ["other:/data"]
     await shop.up("--allow-data-loss", web="ok:2")
@@ -200,7 +91,7 @@ async def test_rollback_refuses_to_leave_data_behind(shop):
     assert shop.spec("db").task_template.container_spec.mounts[0].source == "shop_data"
 
 
-@story
+@story(web_project)
 async def test_rollback_gives_a_port_back_and_reaches_other_users_of_a_secret(shop):
     shop.services["web"]["ports"] = ["8080:80"]
     await shop.up()
@@ -217,7 +108,7 @@ async def test_rollback_gives_a_port_back_and_reaches_other_users_of_a_secret(sh
     assert tool.secrets[0].secret_id == before
 
 
-@story
+@story(web_project)
 async def test_stop_and_start_keep_the_replicas_and_follow_the_dependencies(shop):
     await shop.run("service", "scale", "shop_web=3")
     node_id = shop.tasks("db")[0].node_id
@@ -234,7 +125,7 @@ async def test_stop_and_start_keep_the_replicas_and_follow_the_dependencies(shop
     assert shop.started == ["web"] * 3
 
 
-@story
+@story(web_project)
 async def test_a_stopped_service_stays_so_in_a_rollback_and_can_be_started(shop):
     await shop.up(web="ok:2")
     await shop.compose("stop", "web")
@@ -246,7 +137,7 @@ async def test_a_stopped_service_stays_so_in_a_rollback_and_can_be_started(shop)
     assert shop.images() == "ok:1 ok:1 ok:1"
 
 
-@story
+@story(web_project)
 async def test_stop_names_what_it_cannot_stop(shop):
     shop.services["agent"] = {"deploy": {"mode": "global"}}
     await shop.up(agent="ok:1")
@@ -255,7 +146,7 @@ async def test_stop_names_what_it_cannot_stop(shop):
     assert not shop.images()
 
 
-@story
+@story(web_project)
 async def test_a_one_shot_service_runs_again_only_after_a_dependency_has_changed(shop):
     shop.services["seed"] = {"depends_on": ["migrate"]}
     await shop.up(seed="once:1")
@@ -271,7 +162,7 @@ async def test_a_one_shot_service_runs_again_only_after_a_dependency_has_changed
     assert not shop.started
 
 
-@story
+@story(web_project)
 async def test_a_gap_of_a_dependency_does_not_run_a_one_shot_service_again(shop):
     shop.services["db"] = {
         "volumes": ["other:/data"],
@@ -290,7 +181,7 @@ async def test_a_gap_of_a_dependency_does_not_run_a_one_shot_service_again(shop)
     await shop.up("--dry-run", "--exit-code")
 
 
-@story
+@story(web_project)
 async def test_up_takes_the_flags_of_compose(shop):
     await shop.up("--force-recreate", "web")
     assert shop.started == ["web", "web"]
@@ -301,7 +192,7 @@ async def test_up_takes_the_flags_of_compose(shop):
     assert "--allow-data-loss" in await shop.up("--scale", "db=2", status=1)
 
 
-@story
+@story(web_project)
 async def test_up_says_what_changes_and_not_what_stays(shop):
     assert "Mount of db" in shop.first
     assert "can destroy" not in shop.first
@@ -315,7 +206,7 @@ async def test_up_says_what_changes_and_not_what_stays(shop):
     assert "db" not in output.replace(str(shop._directory), "").split("(id:")[0]
 
 
-@story
+@story(web_project)
 async def test_a_service_that_waits_for_a_lost_volume_is_not_told_to_roll_back(shop):
     await shop.run("node", "update", "--availability=pause", "m0")
     shop.services["cache"] = {"volumes": ["other:/data"]}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.stories.compose.test_daily_work import story
+from tests.sim.harness.operators.web_operator import web_project
+from tests.sim.harness.story import story
 
 RESTART = {"condition": "service_started", "restart": True}
 
@@ -17,7 +18,7 @@ async def add_dependents(shop):
     await shop.up(app="ok:1", cache="ok:1", edge="ok:1", proxy="ok:1")
 
 
-@story
+@story(web_project)
 async def test_up_restarts_the_direct_dependents_of_what_it_replaces(shop):
     await add_dependents(shop)
 
@@ -41,7 +42,7 @@ async def test_up_restarts_the_direct_dependents_of_what_it_replaces(shop):
 
 
 @pytest.mark.slow
-@story
+@story(web_project)
 async def test_up_restarts_nothing_for_tasks_that_something_else_has_replaced(shop):
     await add_dependents(shop)
     await shop.compose("restart", "--no-deps", "app")
@@ -58,7 +59,7 @@ async def test_up_restarts_nothing_for_tasks_that_something_else_has_replaced(sh
     assert shop.started == ["app"]
 
 
-@story
+@story(web_project)
 async def test_the_next_up_restarts_a_dependent_that_a_deployment_has_not_reached(shop):
     await add_dependents(shop)
     await shop.up("--wait-timeout=1ms", app="ok:2", status=1)
@@ -72,7 +73,7 @@ async def test_the_next_up_restarts_a_dependent_that_a_deployment_has_not_reache
     assert shop.started == []
 
 
-@story
+@story(web_project)
 async def test_restart_takes_all_dependents_along_with_or_without_files(shop):
     await add_dependents(shop)
     await shop.compose("restart", "app")

@@ -6,7 +6,8 @@ import asyncio
 
 from swarmlet.api.taskstate import is_running
 from tests.sim.harness.checks.ledger import SHARE
-from tests.sim.harness.operators.database_user import story
+from tests.sim.harness.operators.database_user import database
+from tests.sim.harness.story import story
 from tests.sim.harness.world.volumes import Copy
 
 PATH = "/srv/db"
@@ -23,7 +24,7 @@ def tool(*constraints, volume="/srv/files:/files", **deploy):
     return {"image": "tool:1", "volumes": [volume], "deploy": {"placement": placement, **deploy}}
 
 
-@story({"mount": PATH})
+@story(database, {"mount": PATH})
 async def test_a_lost_path_is_listed_and_can_be_given_up_and_chosen_again(user):
     await user.operator.lose_node()
     listed = await user.run("volume ls --format {{.Name}},{{.Node}},{{.Claim}},{{.Services}}")
@@ -43,7 +44,7 @@ async def test_a_lost_path_is_listed_and_can_be_given_up_and_chosen_again(user):
     assert user.ledger.rows.startswith(b"row 1\n")
 
 
-@story({"mount": PATH})
+@story(database, {"mount": PATH})
 async def test_a_removed_node_is_replaced_by_a_copy_of_its_path(user):
     await user.operator.lose_node()
     await user.run("node rm w0")
@@ -56,7 +57,7 @@ async def test_a_removed_node_is_replaced_by_a_copy_of_its_path(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": PATH})
+@story(database, {"mount": PATH})
 async def test_only_the_claim_of_a_path_is_removed_and_only_when_it_is_unused(user):
     await user.operator.command(f"volume rm {PATH}")
     assert "is in use by service shop_db" in user.last.stderr
@@ -70,7 +71,7 @@ async def test_only_the_claim_of_a_path_is_removed_and_only_when_it_is_unused(us
     assert user.engine("w0").paths[PATH].data == user.ledger.rows
 
 
-@story({"mount": f"{SHARE}/db"})
+@story(database, {"mount": f"{SHARE}/db"})
 async def test_a_shared_path_fails_over_but_only_to_a_node_that_has_mounted_it(user):
     user.engine("m0").has_share = False
     user.engine("m0").changed()
@@ -81,7 +82,7 @@ async def test_a_shared_path_fails_over_but_only_to_a_node_that_has_mounted_it(u
     user.assert_keeps_all_rows()
 
 
-@story({"mount": f"{SHARE}/db"})
+@story(database, {"mount": f"{SHARE}/db"})
 async def test_a_task_waits_while_no_node_has_mounted_its_shared_path(user):
     def mount(is_mounted):
         for node in user.operator.world.hosts:
@@ -98,7 +99,7 @@ async def test_a_task_waits_while_no_node_has_mounted_its_shared_path(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": PATH, "extension": {"pin_volumes": False}}, {"mount": PATH, "by_stack": True})
+@story(database, {"mount": PATH, "extension": {"pin_volumes": False}}, {"mount": PATH, "by_stack": True})
 async def test_without_a_pin_a_path_fails_over_as_under_docker(user):
     user.ledger.is_loss_allowed = True
 
@@ -107,7 +108,7 @@ async def test_without_a_pin_a_path_fails_over_as_under_docker(user):
     assert user.home() != "w0"
 
 
-@story({"mount": PATH, "by_stack": True})
+@story(database, {"mount": PATH, "by_stack": True})
 async def test_the_next_up_pins_a_path_where_it_is_even_if_that_node_takes_no_tasks(user):
     await user.run("node update --availability pause w0")
     await user.operator.up(image="db:2")
@@ -118,7 +119,7 @@ async def test_the_next_up_pins_a_path_where_it_is_even_if_that_node_takes_no_ta
     user.assert_keeps_all_rows()
 
 
-@story({"mount": PATH})
+@story(database, {"mount": PATH})
 async def test_services_that_mount_one_path_meet_on_its_node(user):
     reader = {"image": "web:1", "volumes": ["/srv/files:/www:ro"]}
 
@@ -128,7 +129,7 @@ async def test_services_that_mount_one_path_meet_on_its_node(user):
     assert nodes_of(user, "shop_backup") == ["w0"]
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_services_and_replicas_that_are_kept_apart_each_have_their_own_path(user):
     members = tool(volume="/srv/member:/m", replicas=3, placement={"max_replicas_per_node": 1})
     others = {"one": tool("node.id==w0"), "two": tool("node.id==w1"), "members": members}
@@ -147,7 +148,7 @@ async def test_services_and_replicas_that_are_kept_apart_each_have_their_own_pat
     assert slots() == before
 
 
-@story({"mount": "data", "by_stack": True})
+@story(database, {"mount": "data", "by_stack": True})
 async def test_replicas_that_run_on_several_nodes_stay_there_when_they_are_pinned(user):
     others = {"web": tool(replicas=3)}
     await user.operator.deploy(others=others)
@@ -159,7 +160,7 @@ async def test_replicas_that_run_on_several_nodes_stay_there_when_they_are_pinne
     assert nodes_of(user, "shop_web") == before == ["m0", "w0", "w1"]
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_service_that_reads_a_volume_and_a_path_finds_both_on_one_node(user):
     backup = {"image": "backup:1", "volumes": ["data:/db:ro", "/srv/files:/files:ro"]}
 

@@ -9,7 +9,8 @@ from swarmlet.api import pb
 from swarmlet.control.operations.restic import Restic
 from swarmlet.rules.backups import layout
 from tests.sim.harness.checks.ledger import SHARE
-from tests.sim.harness.operators.database_user import story
+from tests.sim.harness.operators.database_user import database
+from tests.sim.harness.story import story
 from tests.sim.harness.world.volumes import Copy
 
 PATH = "/srv/db"
@@ -39,7 +40,7 @@ RENAMED = [{"mount": old, "has_files": old == "./site"} for old in RENAMES]
 # ---- new names
 
 
-@story(*RENAMED)
+@story(database, *RENAMED)
 async def test_data_is_copied_to_a_new_name_and_the_old_copy_is_then_refused(user):
     old = user.operator.checkout.mount
     said = await user.refusal(user.operator.up(mount=RENAMES[old]))
@@ -52,7 +53,7 @@ async def test_data_is_copied_to_a_new_name_and_the_old_copy_is_then_refused(use
     assert "without the data in" in await user.refusal(user.operator.command("stack rollback --force shop"))
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_copy_that_was_made_while_the_service_ran_is_made_again(user):
     said = await user.refusal(user.operator.up(mount="other"))
     await user.follow(way(said, "copy the data"))
@@ -64,7 +65,7 @@ async def test_a_copy_that_was_made_while_the_service_ran_is_made_again(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
 async def test_an_early_copy_is_still_refused_once_the_service_is_stopped_or_down(user):
     new = RENAMES[user.operator.checkout.mount]
     await user.follow(way(await user.refusal(user.operator.up(mount=new)), "copy the data"))
@@ -82,7 +83,7 @@ async def test_an_early_copy_is_still_refused_once_the_service_is_stopped_or_dow
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
 async def test_the_original_of_a_copy_is_refused_after_the_project_was_down(user):
     old = user.operator.checkout.mount
     await user.follow(way(await user.refusal(user.operator.up(mount=RENAMES[old])), "stop it"))
@@ -100,7 +101,7 @@ async def test_the_original_of_a_copy_is_refused_after_the_project_was_down(user
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"})
+@story(database, {"mount": "data"}, {"mount": "./data"})
 async def test_a_project_that_gets_its_first_name_back_is_refused_its_old_data(user):
     await user.run("stack rm shop")
     await user.follow(way(await user.refusal(user.operator.up(project="store")), "copy the data"))
@@ -114,7 +115,7 @@ async def test_a_project_that_gets_its_first_name_back_is_refused_its_old_data(u
     await user.up(project="shop")
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
 async def test_data_is_copied_to_a_new_name_after_the_project_was_down(user):
     new = RENAMES[user.operator.checkout.mount]
     await user.run("stack rm shop")
@@ -126,7 +127,7 @@ async def test_data_is_copied_to_a_new_name_after_the_project_was_down(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
 async def test_a_project_in_a_renamed_folder_keeps_its_name(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="store"))
@@ -136,7 +137,7 @@ async def test_a_project_in_a_renamed_folder_keeps_its_name(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
 async def test_a_renamed_project_gets_a_copy_of_its_data(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="store"))
@@ -147,7 +148,7 @@ async def test_a_renamed_project_gets_a_copy_of_its_data(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": "./data"})
+@story(database, {"mount": "data"}, {"mount": "./data"})
 async def test_a_one_off_task_does_not_start_a_renamed_project_on_new_volumes(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="store"))
@@ -157,7 +158,7 @@ async def test_a_one_off_task_does_not_start_a_renamed_project_on_new_volumes(us
     assert way(said, "without the data") in await user.refusal(user.operator.command(run))
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_renamed_project_is_offered_the_data_of_production_and_of_staging(user):
     user.ledger.is_loss_allowed = True
     await user.up(project="staging")
@@ -168,7 +169,7 @@ async def test_a_renamed_project_is_offered_the_data_of_production_and_of_stagin
     assert sorted(re.findall(r'write "name: (\w+)"', said)) == ["shop", "staging"]
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_staging_copy_is_not_told_to_take_the_name_that_its_file_has(user):
     preview = f"compose --project-directory {user.operator._directory / 'shop'} -p staging up --dry-run"
 
@@ -178,7 +179,7 @@ async def test_a_staging_copy_is_not_told_to_take_the_name_that_its_file_has(use
     assert 'use "--project-name shop"' in await user.refusal(user.operator.command(f"{preview} --pull=never"))
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_an_old_checkout_is_told_of_the_newest_data_after_two_renames(user):
     await user.follow(way(await user.refusal(user.operator.up(mount="other")), "stop it"))
     await user.up(mount="other")
@@ -196,7 +197,7 @@ async def test_an_old_checkout_is_told_of_the_newest_data_after_two_renames(user
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_new_project_with_a_new_volume_is_warned_of_its_services_data(user):
     await user.run("stack rm shop")
     user.ledger.is_loss_allowed = True
@@ -204,7 +205,7 @@ async def test_a_new_project_with_a_new_volume_is_warned_of_its_services_data(us
     assert "with data in volume shop_data" in await user.up(project="store", mount="other")
 
 
-@story({"mount": "./data"})
+@story(database, {"mount": "./data"})
 async def test_a_second_checkout_is_refused_beside_a_stopped_project_and_warned_beside_a_running_one(user):
     await user.run("service scale WAIT DB=0")
     assert 'write "name: shop"' in await user.refusal(user.operator.up(project="shop-main"))
@@ -215,7 +216,7 @@ async def test_a_second_checkout_is_refused_beside_a_stopped_project_and_warned_
     assert 'write "name: shop"' in await user.up(project="shop-main")
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
 async def test_another_project_of_the_same_shape_starts_empty_and_leaves_the_data_alone(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="blog", image="blog:1"))
@@ -229,7 +230,7 @@ async def test_another_project_of_the_same_shape_starts_empty_and_leaves_the_dat
     assert bool(files) == user.operator.checkout.has_files
 
 
-@story({"mount": "data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": PATH})
 async def test_a_renamed_service_replaces_its_orphan(user):
     said = await user.refusal(user.operator.up(name="postgres"))
 
@@ -238,7 +239,7 @@ async def test_a_renamed_service_replaces_its_orphan(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": PATH, "by_stack": True})
+@story(database, {"mount": PATH, "by_stack": True})
 async def test_a_renamed_service_is_led_to_its_unpinned_path_by_a_constraint(user):
     said = await user.refusal(user.operator.up("--remove-orphans", name="postgres"))
 
@@ -250,7 +251,7 @@ async def test_a_renamed_service_is_led_to_its_unpinned_path_by_a_constraint(use
 # ---- going back
 
 
-@story({"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
 async def test_going_back_to_the_filled_data_is_no_loss(user):
     old = user.operator.checkout.mount
     user.ledger.write()
@@ -262,7 +263,7 @@ async def test_going_back_to_the_filled_data_is_no_loss(user):
     assert user.ledger.rows.startswith(b"row 1\n")
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_volume_that_exists_but_is_empty_is_not_taken_for_filled(user):
     user.engine("w0").volumes["shop_other"] = Copy()
     user.engine("w0").changed()
@@ -275,7 +276,7 @@ async def test_a_volume_that_exists_but_is_empty_is_not_taken_for_filled(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": PATH, "by_stack": True}, {"mount": "data", "by_stack": True})
+@story(database, {"mount": PATH, "by_stack": True}, {"mount": "data", "by_stack": True})
 async def test_a_constraint_leads_back_to_the_node_that_a_drain_has_left(user):
     await user.operator.drain()
     assert user.home() != "w0"
@@ -286,7 +287,7 @@ async def test_a_constraint_leads_back_to_the_node_that_a_drain_has_left(user):
     assert user.ledger.rows.startswith(b"row 1\n")
 
 
-@story({"mount": PATH, "by_stack": True}, {"mount": "data", "by_stack": True})
+@story(database, {"mount": PATH, "by_stack": True}, {"mount": "data", "by_stack": True})
 async def test_a_service_that_was_pinned_to_the_empty_copy_is_told_the_way_back(user):
     await user.operator.drain()
     await user.operator.up(constraint="node.hostname==w0")
@@ -304,7 +305,7 @@ async def test_a_service_that_was_pinned_to_the_empty_copy_is_told_the_way_back(
 UNPINNED = [{"mount": "data", "by_stack": True}, {"mount": PATH, "by_stack": True}]
 
 
-@story(*UNPINNED, {"by_stack": True})
+@story(database, *UNPINNED, {"by_stack": True})
 async def test_a_pinned_service_lets_its_node_reboot(user):
     said = await user.refusal(user.operator.command("node reboot w0"))
 
@@ -314,7 +315,7 @@ async def test_a_pinned_service_lets_its_node_reboot(user):
     user.assert_keeps_all_rows()
 
 
-@story(*UNPINNED, {"by_stack": True})
+@story(database, *UNPINNED, {"by_stack": True})
 async def test_a_pinned_service_can_be_stopped_and_started(user):
     await user.operator.command("compose -f FILE -p shop stop WAIT")
     if user.last.status:
@@ -326,7 +327,7 @@ async def test_a_pinned_service_can_be_stopped_and_started(user):
     user.assert_keeps_all_rows()
 
 
-@story(*UNPINNED, {"by_stack": True})
+@story(database, *UNPINNED, {"by_stack": True})
 async def test_data_that_does_not_matter_stops_no_command(user):
     assert "--pin-volumes=false" in await user.refusal(user.operator.command("node reboot w0"))
 
@@ -336,7 +337,7 @@ async def test_data_that_does_not_matter_stops_no_command(user):
     await user.run("node reboot w0")
 
 
-@story(*UNPINNED)
+@story(database, *UNPINNED)
 async def test_a_paused_node_is_activated_for_a_restart(user):
     await user.run("node update --availability pause w0")
     said = await user.refusal(user.operator.command("service restart WAIT DB"))
@@ -347,7 +348,7 @@ async def test_a_paused_node_is_activated_for_a_restart(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data", "extension": {"sticky_volumes": True}})
+@story(database, {"mount": "data", "extension": {"sticky_volumes": True}})
 async def test_room_is_made_on_a_full_node(user):
     await user.run(
         "service create -d --no-resolve-image --name hog --constraint node.id==w0 --reserve-cpu 4 x"
@@ -362,7 +363,7 @@ async def test_room_is_made_on_a_full_node(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": PATH}, {}, *UNPINNED)
+@story(database, {"mount": "data"}, {"mount": PATH}, {}, *UNPINNED)
 async def test_data_is_moved_before_its_node_is_removed(user):
     said = await user.refusal(user.operator.command("node rm --uninstall WAIT w0"))
     is_path = "stop its services" in said
@@ -375,7 +376,7 @@ async def test_data_is_moved_before_its_node_is_removed(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": PATH})
 async def test_data_that_nothing_needs_is_given_up_before_its_node_is_removed(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.command("node rm --uninstall WAIT w0"))
@@ -385,7 +386,10 @@ async def test_data_that_nothing_needs_is_given_up_before_its_node_is_removed(us
     await user.run("node rm --uninstall WAIT w0")
 
 
-@story(*({"mount": mount, "settings": {"mode": "global"}, "constraint": LABEL} for mount in ("data", PATH)))
+@story(
+    database,
+    *({"mount": mount, "settings": {"mode": "global"}, "constraint": LABEL} for mount in ("data", PATH)),
+)
 async def test_the_data_of_a_global_service_is_copied_to_its_new_node(user):
     said = await user.refusal(user.operator.up(constraint="node.hostname==w1"))
 
@@ -413,7 +417,7 @@ def with_backups(user):
     return mock.patch.multiple(Restic, snapshots=snapshots, run=restore)
 
 
-@story({"mount": "data", "has_backup": True})
+@story(database, {"mount": "data", "has_backup": True})
 async def test_a_volume_is_restored_before_its_dead_node_is_removed(user):
     await user.operator.lose_node()
     said = await user.refusal(user.operator.command("node rm --uninstall WAIT w0"))
@@ -425,7 +429,7 @@ async def test_a_volume_is_restored_before_its_dead_node_is_removed(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": PATH})
 async def test_data_gets_a_new_name_once_its_node_is_back(user):
     await user.operator.lose_node()
     assert "until w0 is back" in await user.refusal(user.operator.up(mount="other"))
@@ -437,7 +441,7 @@ async def test_data_gets_a_new_name_once_its_node_is_back(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data", "more_mounts": ["other:/logs"], "has_backup": True})
+@story(database, {"mount": "data", "more_mounts": ["other:/logs"], "has_backup": True})
 async def test_a_service_with_two_volumes_comes_back_from_a_dead_host(user):
     await user.operator.lose_node()
     with with_backups(user):
@@ -449,7 +453,7 @@ async def test_a_service_with_two_volumes_comes_back_from_a_dead_host(user):
     user.assert_keeps_all_rows()
 
 
-@story({"settings": {"mode": "global"}, "constraint": LABEL})
+@story(database, {"settings": {"mode": "global"}, "constraint": LABEL})
 async def test_a_global_service_gets_a_name_for_its_anonymous_volume(user):
     assert "mount a named volume there" in await user.refusal(user.operator.up(image="db:2"))
     said = await user.refusal(user.operator.up(image="db:2", mount="data"))
@@ -464,7 +468,7 @@ async def test_a_global_service_gets_a_name_for_its_anonymous_volume(user):
 # ---- second writers
 
 
-@story({"mount": "data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": PATH})
 async def test_a_sidecar_drops_its_mount_after_it_has_only_read(user):
     def sidecar(*volumes):
         return {"backup": {"image": "backup:1", "volumes": [*volumes]}}
@@ -479,7 +483,7 @@ async def test_a_sidecar_drops_its_mount_after_it_has_only_read(user):
     user.assert_keeps_all_rows()
 
 
-@story({"mount": "data"}, {"mount": PATH})
+@story(database, {"mount": "data"}, {"mount": PATH})
 async def test_a_twin_mounts_the_data_read_only_or_says_that_it_is_intended(user):
     def twins(option="", **more):
         volumes = [f"{user.operator.checkout.mount}:/files{option}"]
@@ -494,7 +498,7 @@ async def test_a_twin_mounts_the_data_read_only_or_says_that_it_is_intended(user
     user.assert_keeps_all_rows()
 
 
-@story({"mount": PATH})
+@story(database, {"mount": PATH})
 async def test_several_writers_of_a_path_are_declared_as_intended(user):
     for edits in ({"settings": {"replicas": 2}}, {"order": "start-first"}):
         assert "single_writer: false" in await user.refusal(user.operator.up(**edits))
@@ -509,7 +513,7 @@ HELD = "--label swarmlet.hold=node.hostname==w0 --constraint node.hostname==w0"
 WAITS = "node.labels.swarmlet.waits-for==w0"
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_rollback_after_the_move_does_not_wait_for_the_host_again(user):
     await user.run(f"service create -d --no-resolve-image --name app {HELD} --constraint {WAITS} app:1")
     await user.run(f"service update WAIT --constraint-rm {WAITS} --env-add NEW=1 app")
@@ -520,7 +524,7 @@ async def test_a_rollback_after_the_move_does_not_wait_for_the_host_again(user):
     assert (spec.placement.constraints, spec.container_spec.env) == (["node.hostname==w0"], [])
 
 
-@story({"mount": PATH, "by_stack": True, "constraint": "node.hostname==w0"})
+@story(database, {"mount": PATH, "by_stack": True, "constraint": "node.hostname==w0"})
 async def test_compose_up_judges_an_imported_service_like_any_other(user):
     await user.run("service update -d --label-add swarmlet.hold=node.hostname==w0 DB")
     assert "add the constraint" in await user.refusal(user.operator.deploy(constraint=""))
@@ -535,7 +539,7 @@ async def test_compose_up_judges_an_imported_service_like_any_other(user):
     await user.up("--allow-data-loss", mount="data")
 
 
-@story({"mount": "data", "by_stack": True})
+@story(database, {"mount": "data", "by_stack": True})
 async def test_the_refusal_of_a_hold_names_its_end_and_knows_the_stacks_own_volume(user):
     await user.run("service update -d --label-add swarmlet.hold= DB")
     said = await user.refusal(user.operator.deploy(mount="other"))
@@ -552,7 +556,7 @@ async def test_the_refusal_of_a_hold_names_its_end_and_knows_the_stacks_own_volu
 # ---- dry runs, and names
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_a_dry_run_refuses_a_secret_that_cannot_be_a_variable(user):
     def edits(secret):
         reference = {"source": "large", "x-swarmlet": {"env": "LARGE"}}
@@ -570,7 +574,7 @@ async def test_a_dry_run_refuses_a_secret_that_cannot_be_a_variable(user):
             assert user.view.secrets.by_name("shop_large") is None
 
 
-@story({"mount": "data"})
+@story(database, {"mount": "data"})
 async def test_two_stacks_that_answer_to_one_name_on_a_network_get_a_warning(user):
     await user.run("network create --driver overlay proxy")
     edits = {

@@ -12,7 +12,8 @@ from swarmlet.raft.state import LEADER
 from swarmlet.store.store import Transaction
 from tests.sim.harness.raft.raftworld import World
 from tests.sim.harness.raft.scripted import Group, led_by_a
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.clock import run_virtually
 from tests.sim.stories.raft.test_raft_weather import elected, replaced_within
 

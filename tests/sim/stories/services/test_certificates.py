@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from swarmlet.store.certificates import certificate_for
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec
 
 

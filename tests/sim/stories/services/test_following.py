@@ -11,7 +11,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.registry.tags import TagCheck
 from swarmlet.store.following import digest_of, follow_status
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.registry import digest
 from tests.sim.harness.world.users import SECOND, a_spec
 

@@ -7,7 +7,8 @@ from collections import Counter
 from datetime import timedelta
 
 from swarmlet.api import pb, taskstate
-from tests.sim.harness.scenario import Scenario, story
+from tests.sim.harness.scenario import Scenario
+from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec
 
 ON_WORKERS = ("node.role==worker",)

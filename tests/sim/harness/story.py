@@ -1,0 +1,60 @@
+"""The decorator that makes a test of a story: a coroutine that acts in a simulated swarm."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.sim.harness.scenario import cluster
+from tests.sim.harness.world.clock import run_virtually
+
+Setting = Callable[..., AbstractAsyncContextManager[Any]]
+"""Makes the swarm, yields the story's argument, and makes the final checks.
+
+It is called with the test's name, a temporary directory, and options.
+"""
+Story = Callable[[Any], Awaitable[None]]
+
+
+def story(
+    setting: Setting = cluster, *cases: Mapping[str, Any], **options: Any
+) -> Callable[[Story], Callable[..., None]]:
+    """Plays a story in virtual time. `options` go to the setting; each of `cases` is a test with more."""
+
+    def decorate(tell: Story) -> Callable[..., None]:
+        async def play(directory: Path, case: Mapping[str, Any]) -> None:
+            async with setting(tell.__name__, directory, **options, **case) as subject:
+                await tell(subject)
+
+        @pytest.mark.parametrize("case", cases, ids=_case_id)
+        @_named_after(tell)
+        def test_each(tmp_path: Path, case: Mapping[str, Any]) -> None:
+            run_virtually(lambda: play(tmp_path, case))
+
+        @_named_after(tell)
+        def test_once(tmp_path: Path) -> None:
+            run_virtually(lambda: play(tmp_path, {}))
+
+        return test_each if cases else test_once
+
+    return decorate
+
+
+def _named_after(tell: Story) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Gives a test the story's name and marks, without its parameter, which is no fixture."""
+
+    def decorate(test: Callable[..., None]) -> Callable[..., None]:
+        functools.update_wrapper(test, tell)
+        del test.__wrapped__  # type: ignore[attr-defined]
+        return test
+
+    return decorate
+
+
+def _case_id(case: Mapping[str, Any]) -> str:
+    return "-".join(map(str, case.values()))
