@@ -96,6 +96,9 @@ first() {
     exit 1
   fi
 
+  step "no parallel assignment in code that decides over data"
+  "$python" tools/check_statements.py
+
   local covered=()
   [ -z "${CHECK_COVERAGE:-}" ] ||
     covered=(tests/sim/stories/services/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,util,store,manager,raft,ca,agent,network})
