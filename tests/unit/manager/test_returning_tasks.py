@@ -251,6 +251,21 @@ def test_the_stand_in_stays_if_the_task_has_died_with_its_host(cluster):
     assert ids(cluster.running()) == stand_ins
 
 
+def test_a_task_that_is_still_starting_does_not_displace_a_stand_in_that_runs(cluster):
+    cluster.add(a_service())
+    cluster.run(5, until=lambda: any(t.status.state == pb.TASK_STATE_STARTING for t in cluster.tasks()))
+    (task,) = cluster.tasks()
+    go_down(cluster, task)
+    cluster.run(5)
+    (stand_in,) = cluster.running()
+    assert stored(cluster, task).may_return
+
+    come_back(cluster, task)
+    cluster.run(15)
+
+    assert ids(cluster.serving()) == [stand_in.id]
+
+
 def test_an_older_agents_task_returns_after_it_has_had_the_time_to_report_its_end(cluster):
     task = start(cluster, a_user())
     go_down(cluster, task)
@@ -365,6 +380,40 @@ def test_a_revision_that_was_replaced_during_the_gap_does_not_serve_again(cluste
     cluster.run(20)
 
     assert {each.spec.container_spec.image for each in cluster.serving(name)} == {"app:2"}
+
+
+def rotate_secret(service):
+    """Does what control does when the secret of a service with canaries gets new data."""
+    service.spec.task_template.container_spec.secrets[0].secret_id = "new"
+    service.spec_version.index += 1
+    service.gate.keeps_canaries = True
+    service.gate.rotated_secrets["old"] = "new"
+
+
+@pytest.mark.parametrize("is_rotated", [False, True], ids=["same secret", "rotated secret"])
+def test_a_task_that_a_canary_holds_back_returns_unless_its_secret_was_rotated(cluster, is_rotated):
+    for version in ("old", "new"):
+        cluster.add(pb.Secret(id=version, spec=pb.SecretSpec(name=version)))
+    # A global service has no stand-in, so only the secret speaks against the task.
+    service = a_global_service()
+    service.spec.task_template.container_spec.secrets.add(secret_id="old", secret_name="password")
+    name = start(cluster, service).service_name
+    cluster.update_service(name, image="app:2", canary=pb.Canary(tasks=1))
+    cluster.run(30)
+    (task,) = (each for each in cluster.running(name) if each.spec.container_spec.image != "app:2")
+    go_down(cluster, task)
+    if is_rotated:
+        change(cluster, cluster.service(name), rotate_secret)
+    cluster.run(30)
+    served = set()
+    cluster.checks.append(lambda cluster: served.update(ids(cluster.running(name))))
+
+    come_back(cluster, task)
+    cluster.run(30)
+
+    assert (task.id in served) is not is_rotated
+    secrets = [each.spec.container_spec.secrets[0].secret_id for each in cluster.serving(name)]
+    assert secrets == ["new" if is_rotated else "old"] * 2
 
 
 def test_a_database_serves_on_while_the_image_of_a_deployment_in_the_gap_is_pulled(cluster):

@@ -138,6 +138,17 @@ async def test_a_new_service_gets_the_last_success_of_its_data():
     assert restic.snapshots.await_count == 1
 
 
+def agents_that_remove(removed):
+    """They have every volume, and put the names of those that they remove into the queue."""
+
+    async def call(node_id, request, *_, **__):
+        if request.volume.remove:
+            removed.put_nowait(request.volume.name)
+        yield pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True, facts={"exists": True}))
+
+    return Mock(call=call)
+
+
 async def test_only_scratch_volumes_that_nobody_needs_are_removed():
     moved, filling, mounted, abandoned = (f"{name}.swarmlet-restore" for name in "abcd")
     claim = pb.VolumeClaim(id=VolumeKey("a").claim_id, spec=pb.VolumeClaimSpec(name="a", node_id="one"))
@@ -147,13 +158,21 @@ async def test_only_scratch_volumes_that_nobody_needs_are_removed():
     store = make_store(a_host("one", "data", moved, filling, mounted, abandoned), claim, user, waiting)
     removed = asyncio.Queue()
 
-    async def call(node_id, request, *_, **__):
-        if request.volume.remove:
-            removed.put_nowait(request.volume.name)
-        yield pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True, facts={"exists": True}))
-
-    scratch = ScratchVolumes(store, Mock(call=call))
+    scratch = ScratchVolumes(store, agents_that_remove(removed))
     async with scratch.reserved([filling]), running(scratch.remove_abandoned()):
+        first = await removed.get()
+
+    assert first == abandoned and removed.empty()
+
+
+async def test_a_claimed_volume_with_the_name_of_a_scratch_volume_is_kept():
+    claimed, abandoned = "a.swarmlet-restore", "b.swarmlet-restore"
+    spec = pb.VolumeClaimSpec(name=claimed, node_id="one")
+    claim = pb.VolumeClaim(id=VolumeKey(claimed).claim_id, spec=spec)
+    store = make_store(a_host("one", claimed, abandoned), claim)
+    removed = asyncio.Queue()
+
+    async with running(ScratchVolumes(store, agents_that_remove(removed)).remove_abandoned()):
         first = await removed.get()
 
     assert first == abandoned and removed.empty()
