@@ -49,6 +49,8 @@ class FileChanges:
     """Sent into a volume of which nobody knows any more what it was sent before."""
     kept: set[Path] = field(default_factory=set)
     """Deployed, and not in this checkout."""
+    kept_unowned: set[Path] = field(default_factory=set)
+    """Those of `kept` of which the Compose file does not speak."""
     protected: set[Path] = field(default_factory=set)
     """Those of `kept` that REMOVE_FLAG does not remove."""
     removed: set[Path] = field(default_factory=set)
@@ -134,12 +136,16 @@ class FileChanges:
         return f". {_HOW_TO_IMPORT}" if self.is_new else ""
 
     def _to_remove(self) -> str:
-        stay = f"If they are to stay, list them below {EXTENSION}.data"
-        if self.held_back or self.kept == self.protected:
-            return stay
-        return (
-            f"{REMOVE_FLAG} removes them{', except what looks like data' if self.protected else ''}. {stay}"
-        )
+        remedies = []
+        if not self.held_back and self.kept != self.protected:
+            remedies.append(
+                f"{REMOVE_FLAG} removes them{', except what looks like data' * bool(self.protected)}"
+            )
+        if self.kept_unowned:
+            remedies.append(
+                f"If no checkout is to send them, list them {self._below('data', self.kept_unowned)}"
+            )
+        return ". ".join(remedies)
 
 
 def pattern_for(path: Path, shown: Callable[[Path], str]) -> str:

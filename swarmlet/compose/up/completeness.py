@@ -56,10 +56,7 @@ class _Missing(NamedTuple):
 
 
 def check_checkout(project: Path, uses: Sequence[Use]) -> list[Notice]:
-    """Raises FailedPrecondition if the uses are incomplete. Returns notices about the rest of the project.
-
-    A submodule at an earlier commit gets only a notice, as a checkout that is behind does.
-    """
+    """Raises FailedPrecondition if the uses are incomplete. Returns notices about the rest of the project."""
     project, uses = _real(project), [use._replace(path=_real(use.path)) for use in uses]
     scope = {project, *(use.path for use in uses)}
     missing: list[_Missing] = []
@@ -75,18 +72,16 @@ def check_checkout(project: Path, uses: Sequence[Use]) -> list[Notice]:
     if git.repository_of(project) is None:
         missing += _pointers_of_export(project, uses)
     needed = [each for each in missing if any(_depends(use, each.path) for use in uses)]
-    refused = [each for each in needed if each.kind is not _Kind.OUTDATED]
-    problems, notices = _describe(refused), list[Notice]()
+    problems, notices = _describe(needed), list[Notice]()
     for repository, reason in failures.items():
         is_needed = any(use.needs_git and _depends(use, repository) for use in uses)
         (problems if is_needed else notices).append(_describe_failure(repository, reason))
     if problems:
         lines = [f"{problem.text}\n  {problem.remedy}" for problem in problems]
-        if any(use.is_context and _depends(use, each.path) for use in uses for each in refused):
+        if any(use.is_context and _depends(use, each.path) for use in uses for each in needed):
             lines.append("What a build does not need can also be listed in its .dockerignore")
         raise FailedPrecondition("\n".join([*lines, "Nothing was changed"]))
-    notices += (notice._replace(is_destructive=True) for notice in _describe(needed))
-    unused = (each for each in missing if each not in needed and each.path.is_relative_to(project))
+    unused = (each for each in missing if each.path.is_relative_to(project))
     return [*notices, *_describe(unused)]
 
 

@@ -10,11 +10,13 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.archive import Member
 from swarmlet.compose.up.changes import FileChanges
+from swarmlet.compose.up.folders import CannotSend
 from swarmlet.compose.up.guesses import Guesses
 from swarmlet.compose.up.kinds import Kind
-from swarmlet.compose.up.owners import Owner
+from swarmlet.compose.up.owners import WILDCARD, Owner
 from swarmlet.compose.up.sources import Sources
 from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 
@@ -34,7 +36,11 @@ class Retention:
     removes_untracked: bool
 
     def carry_over(self, members: dict[Path, Member]) -> None:
-        """Adds the deployed files that stay to `members`, and notes what is kept and removed."""
+        """Adds the deployed files that stay to `members`, and notes what is kept and removed.
+
+        Raises CannotSend.
+        """
+        self._check_volumes()
         has_git = self.sources.checkout(self.source) is not None
         absent = {p: m for p, m in self.deployed.items() if p not in members and not self._is_obsolete(p)}
         committed, present = self._once_committed(absent), self._present_entries(members)
@@ -54,8 +60,18 @@ class Retention:
                 self.changes.removed.add(path)
             elif self._owner(path) is not Owner.SERVER:
                 self.changes.kept.add(path)
-        guessed = (path for path in self.changes.kept if self._owner(path) is None)
-        self.changes.protected = set(filter(self._looks_like_data, guessed))
+        self.changes.kept_unowned = {path for path in self.changes.kept if self._owner(path) is None}
+        self.changes.protected = set(filter(self._looks_like_data, self.changes.kept_unowned))
+
+    def _check_volumes(self) -> None:
+        """Raises CannotSend if a volume would hide a deployed file that this checkout lacks."""
+        for path in sorted(self.hidden & self.deployed.keys()):
+            is_file = not self.deployed[path].is_folder and not os.path.lexists(path)
+            if is_file and self.sources.chosen.get(path) is Kind.DATA:
+                raise CannotSend(
+                    f"has the deployed file {path.relative_to(self.source)}, but only a folder can be a "
+                    f"volume: below {EXTENSION}.data, write {self.sources.shown(path)}{WILDCARD}"
+                )
 
     def _is_removable(self, path: Path, present: Set[Path | None]) -> bool:
         """Whether a deployed file that this checkout lacks is removed."""

@@ -85,10 +85,10 @@ def test_submodule_is_checked_like_the_project(clone, shop):
     commit(shop / "site/theme", {"css/style.css": "2"})
     commit(shop)
     git(shop / "site/theme", "checkout", "HEAD~1")
-    (notice,) = notices(shop)
-    assert "submodules that lack the commit" in notice.text and notice.is_destructive
+    advice = refusal(shop)
+    assert "submodules that lack the commit" in advice
 
-    follow(notice.remedy, "submodule")
+    follow(advice, "submodule")
     assert notices(shop) == notices(clone) == []
 
 

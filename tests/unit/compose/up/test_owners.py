@@ -86,6 +86,19 @@ def test_the_proposal_holds_in_a_clone_that_lacks_the_untracked_files(shop):
 
     assert (fresh.stack.services, packed(fresh)) == (first.stack.services, packed(first))
     assert "keeping 2 deployed files that this checkout lacks: .env, dist/a" in said(fresh)
+    assert "x-swarmlet.data" not in said(fresh)
+
+
+def test_a_deployed_file_that_the_clone_lacks_is_listed_as_data_only_by_a_pattern(shop):
+    commit(shop, {"d/code": ""})
+    first = mounting(shop, "./d:/d", files={"d/users": "ann"})
+    fresh, deployed = clone(shop), deployed_by(first)
+
+    assert "below x-swarmlet.data, as in ./d/users*" in said(mounting(fresh, "./d:/d", deployed=deployed))
+    advised = mounting(fresh, "./d:/d", top="x-swarmlet: {data: [./d/users*]}", deployed=deployed)
+    assert (packed(advised), said(advised)) == (packed(first), "")
+    with pytest.raises(ComposeError, match=r"has the deployed file users, .* write \./d/users\*"):
+        mounting(fresh, "./d:/d", top="x-swarmlet: {data: [./d/users]}", deployed=deployed)
 
 
 @pytest.mark.parametrize(
