@@ -22,6 +22,8 @@ class SwarmletError(Exception):
     code_name: ClassVar[str] = "INTERNAL"
     """gRPC's, which commands do not import."""
     http_status: ClassVar[int] = 500
+    kind: ClassVar[str] = ""
+    """Sent beside the code, for a type that callers must tell from others with that code."""
 
     def __init_subclass__(cls, *, code_name: str = "", http_status: int = 0) -> None:
         """Sets the error's code and HTTP status. Without a code, it inherits those of its base."""
@@ -83,17 +85,35 @@ class NotLeader(FailedPrecondition):
         self.leader_address = leader_address
 
 
-_BY_CODE_NAME = {kind.code_name: kind for kind in SwarmletError.__subclasses__()}
+class TooOld(FailedPrecondition):
+    """The daemon that has to answer does not have the method."""
+
+    kind = "too-old"
 
 
-def from_code(code: enum.Enum, message: str) -> SwarmletError:
+class AmbiguousAddress(InvalidArgument):
+    """The host has several addresses, and none was chosen to be advertised."""
+
+    kind = "ambiguous-address"
+
+
+_BY_CODE_NAME = {each.code_name: each for each in SwarmletError.__subclasses__()}
+_BY_KIND: dict[str, type[SwarmletError]] = {each.kind: each for each in (TooOld, AmbiguousAddress)}
+
+
+def from_code(code: enum.Enum, message: str, kind: str = "") -> SwarmletError:
     """The error that a peer raised, from what gRPC carried of it.
 
     gRPC itself also reports UNAVAILABLE when a connection broke during a call: the sender of a write
     then does not know whether it was done.
     """
     if code.name == "UNIMPLEMENTED":
-        return FailedPrecondition(TOO_OLD)
+        return TooOld(TOO_OLD)
+    if kind in _BY_KIND:
+        return _BY_KIND[kind](message)
+    # For managers up to 0.5, which pass that error on without a kind.
+    if code.name == FailedPrecondition.code_name and message.endswith(TOO_OLD):
+        return TooOld(message)
     return _BY_CODE_NAME.get(code.name, SwarmletError)(message)
 
 

@@ -14,6 +14,9 @@ AUTHOR_METADATA = "swarmlet-author-bin"
 MAJORITY_LOST_TRAILER = "swarmlet-majority-lost"
 """On an error of a manager that cannot reach enough others for there to be a leader."""
 
+KIND_TRAILER = "swarmlet-error-kind"
+"""On an error that callers must tell from others with its code: its `SwarmletError.kind`."""
+
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 MESSAGE_OPTIONS = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),

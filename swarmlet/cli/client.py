@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
 from swarmlet.api.v1 import control_pb2
-from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
+from swarmlet.api.wire import KIND_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA, TOO_OLD
 from swarmlet.cli.errors import CannotConnect, CliError, DaemonError, NotFound
 from swarmlet.transport.local_socket import FAILURE_SUFFIX, RESTARTING_SUFFIX, RESTARTING_TIMEOUT_SECONDS
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode, Stub
@@ -315,8 +315,9 @@ class Client:
             return DaemonError("no answer in time; the change may or may not have been made", error.code())
         if error.code() is StatusCode.UNIMPLEMENTED:
             return DaemonError(TOO_OLD, error.code())
-        kind = NotFound if error.code() is StatusCode.NOT_FOUND else DaemonError
-        return kind(error.details() or error.code().name.lower().replace("_", " "), error.code())
+        error_type = NotFound if error.code() is StatusCode.NOT_FOUND else DaemonError
+        text = error.details() or error.code().name.lower().replace("_", " ")
+        return error_type(text, error.code(), dict(error.trailing_metadata() or ()).get(KIND_TRAILER, ""))
 
 
 class Stream:

@@ -23,11 +23,12 @@ class CannotConnect(CliError):
 
 
 class DaemonError(CliError):
-    """The daemon refused or failed; `code` is gRPC's."""
+    """The daemon refused or failed; `code` is gRPC's, and `kind` is that of the `SwarmletError`, if any."""
 
-    def __init__(self, text: str, code: StatusCode) -> None:
+    def __init__(self, text: str, code: StatusCode, kind: str = "") -> None:
         super().__init__(f"Error response from daemon: {text}")
         self.code = code
+        self.kind = kind
 
 
 class NotFound(DaemonError):

@@ -6,8 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from swarmlet.api import pb
-from swarmlet.api.errors import from_code
-from swarmlet.api.wire import TOO_OLD
+from swarmlet.api.errors import TooOld, from_code
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import DaemonError
 
@@ -36,11 +35,12 @@ def cluster_of(client: Client) -> Cluster:
         try:
             return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
         except DaemonError as error:
-            if operation == "preview_losses" and str(error).endswith(TOO_OLD):
+            # The codes of ttRPC have the names of gRPC's.
+            failure = from_code(cast(Any, error.code), str(error), error.kind)
+            if operation == "preview_losses" and isinstance(failure, TooOld):
                 from swarmlet.manager.losses.older_managers import losses_from_listings
 
                 return await losses_from_listings(call, **fields)
-            # The codes of ttRPC have the names of gRPC's.
-            raise from_code(cast(Any, error.code), str(error)) from None
+            raise failure from None
 
     return call

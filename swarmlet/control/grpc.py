@@ -20,7 +20,13 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome, from_code
 from swarmlet.api.v1 import control_pb2_grpc
-from swarmlet.api.wire import AUTHOR_METADATA, LEADER_TRAILER, MAJORITY_LOST_TRAILER, STALE_METADATA
+from swarmlet.api.wire import (
+    AUTHOR_METADATA,
+    KIND_TRAILER,
+    LEADER_TRAILER,
+    MAJORITY_LOST_TRAILER,
+    STALE_METADATA,
+)
 from swarmlet.control.interface import (
     OPERATIONS,
     CallOptions,
@@ -110,7 +116,7 @@ def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
     if LEADER_TRAILER in trailers:
         return NotLeader(str(trailers[LEADER_TRAILER]))
     if RESPONSE_TRAILER in trailers:
-        return from_code(error.code(), text)
+        return from_code(error.code(), text, str(trailers.get(KIND_TRAILER, "")))
     if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
         # gRPC's only sign that nothing was sent is this text.
         return Unavailable(text) if "failed to connect" in text else ConnectionLost(text)
@@ -203,6 +209,8 @@ async def reporting_errors(
             trailers = [(RESPONSE_TRAILER, "1")]
         if isinstance(error, (QuorumLost, QuorumLostMeanwhile)):
             trailers.append((MAJORITY_LOST_TRAILER, "1"))
+        if isinstance(error, SwarmletError) and error.kind:
+            trailers.append((KIND_TRAILER, error.kind))
         context.set_trailing_metadata(tuple(trailers))
         if isinstance(error, SwarmletError):
             await context.abort(error.code, error.message)

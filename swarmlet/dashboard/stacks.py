@@ -9,9 +9,8 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied
+from swarmlet.api.errors import FailedPrecondition, NotFound, PermissionDenied, TooOld
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.wire import TOO_OLD
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
@@ -150,8 +149,8 @@ def cluster_of(control: ControlInterface) -> Cluster:
     async def call(operation: str, /, **fields: Any) -> Any:
         try:
             return await send_request(control, operation, **fields)
-        except FailedPrecondition as error:
-            if operation != "preview_losses" or not error.message.endswith(TOO_OLD):
+        except TooOld:
+            if operation != "preview_losses":
                 raise
         return await losses_from_listings(call, **fields)
 

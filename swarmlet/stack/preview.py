@@ -11,9 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import FailedPrecondition, TooOld
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
-from swarmlet.api.wire import TOO_OLD
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
@@ -241,9 +240,7 @@ async def _ask_manager(
         response = await cluster(
             "preview_services", specs=specs, removed_service_ids=removed, networks=networks, losses_shown=True
         )
-    except FailedPrecondition as error:
-        if not error.message.endswith(TOO_OLD):
-            raise
+    except TooOld:
         return {}, ["it is unknown whether all tasks would find a node: this manager runs an older version"]
     return {each.name: each for each in response.services}, [
         f"it is unknown whether the tasks of {each.name} would find a node: there are too many to try"

@@ -18,6 +18,7 @@ import click
 from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
+from swarmlet.api.errors import AmbiguousAddress
 from swarmlet.cli import contexts
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, DaemonError, NotFound, fail_with, failures_of
@@ -266,13 +267,13 @@ def _context_for(host: Host, name: str) -> tuple[str, list[str]]:
 def _with_address(
     host: Host, request: pb.SwarmInitRequest | pb.RestoreRequest, send: Callable[[], Response]
 ) -> Response:
-    """Sends the request, and again with an address if the host has several."""
+    """Sends the request, and again with an address if the host has several. Its daemon is of this version."""
     try:
         return send()
     except DaemonError as error:
         # The address at which ssh arrived, unless that is IPv6 or the end of a tunnel.
         is_usable = "." in host.login.address and not host.login.address.startswith("127.")
-        if "multiple addresses" not in str(error) or request.advertise_addr or not is_usable:
+        if error.kind != AmbiguousAddress.kind or request.advertise_addr or not is_usable:
             raise
     request.advertise_addr = host.login.address
     host.say(

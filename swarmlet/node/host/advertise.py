@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.errors import AmbiguousAddress, InvalidArgument
 from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
 from swarmlet.api.networks import DATA_PATH_IGNORED
 from swarmlet.ca.identity import Identity
@@ -26,7 +26,7 @@ def advertise_address(requested: str, listen_addr: str) -> str:
 
     `requested` is an IP address or an interface, with a port unless it is the listener's. If it is empty,
     this is the listen address, or the machine's only address if the daemon listens on all. Raises
-    InvalidArgument if the choice is unclear, naming the candidates.
+    AmbiguousAddress if the choice is unclear, naming the candidates.
     """
     listen_host, port = split_address(listen_addr)
     if requested:
@@ -47,7 +47,7 @@ def advertise_address(requested: str, listen_addr: str) -> str:
         )
     if len(candidates) > 1:
         found = ", ".join(f"{ip} on interface {name}" for name, ip in candidates)
-        raise InvalidArgument(
+        raise AmbiguousAddress(
             "could not choose an IP address to advertise since this system has multiple addresses "
             f"({found}) - specify one with --advertise-addr"
         )

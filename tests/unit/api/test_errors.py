@@ -4,6 +4,7 @@ import grpc
 import pytest
 
 from swarmlet.api import errors
+from swarmlet.api.wire import TOO_OLD
 
 
 @pytest.mark.parametrize(
@@ -50,3 +51,11 @@ def test_a_follower_says_who_leads() -> None:
     assert error.leader_address == "10.0.0.1:2377"
     assert isinstance(error, errors.FailedPrecondition)
     assert errors.NotLeader().leader_address == ""
+
+
+def test_a_released_manager_says_only_in_words_that_the_leader_is_too_old():
+    code = grpc.StatusCode.FAILED_PRECONDITION
+
+    assert type(errors.from_code(code, TOO_OLD)) is errors.TooOld
+    assert type(errors.from_code(code, "in other words", "too-old")) is errors.TooOld
+    assert type(errors.from_code(code, "in other words", "of a later release")) is errors.FailedPrecondition

@@ -8,7 +8,7 @@ from copy import deepcopy
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import TooOld
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.wire import TOO_OLD
@@ -187,7 +187,7 @@ async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself
     control = make_desk(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
 
     async def too_old(request):
-        raise FailedPrecondition(TOO_OLD)
+        raise TooOld(TOO_OLD)
 
     control.preview_losses = too_old
 

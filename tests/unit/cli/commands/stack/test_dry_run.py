@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import TooOld
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.commands.service import change
 from swarmlet.cli.images import resolve as images
@@ -143,7 +143,7 @@ def test_credentials_are_a_change_only_if_they_differ(shop: Cluster, monkeypatch
 
 def test_an_older_manager_cannot_tell_what_finds_a_node(shop: Cluster, monkeypatch) -> None:
     async def unimplemented(request):
-        raise FailedPrecondition(TOO_OLD)
+        raise TooOld(TOO_OLD)
 
     monkeypatch.setattr(shop.desk.control, "preview_services", unimplemented)
 
