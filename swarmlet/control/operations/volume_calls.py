@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager, suppress
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
@@ -53,6 +53,24 @@ async def has_data(view: Tables, agents: AgentCaller, node_id: str, name: str) -
     return (await inspect_volume(view, agents, node_id, name)).size_bytes > EMPTY_VOLUME_BYTES
 
 
+@asynccontextmanager
+async def _noticing_absence(
+    view: Tables, agents: AgentCaller, node_id: str, name: str
+) -> AsyncGenerator[None, None]:
+    """Turns a node's refusal into NotFound if the node lacks the volume. Its refusals have no status."""
+    try:
+        yield
+    except TransientError:
+        raise
+    except FailedPrecondition as refusal:
+        exists = True
+        with suppress(FailedPrecondition):
+            exists = (await inspect_volume(view, agents, node_id, name)).exists
+        if exists:
+            raise
+        raise NotFound(refusal.message) from refusal
+
+
 def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:
     """The id of the node whose volume is meant. Raises NotFound, and InvalidArgument if it is not clear."""
     copies = copies_of(view, claim_key(name).name)
@@ -72,9 +90,13 @@ async def export_volume(
     view: Tables, agents: AgentCaller, request: pb.ExportVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
     node_id = node_with(view, key_of(request.name).name, request.node, own_id=own_id, uses_claim=True)
-    async with aclosing(
-        call_node(view, agents, node_id, pb.VolumeCall(name=request.name, export=True))
-    ) as responses:
+    responses = call_node(view, agents, node_id, pb.VolumeCall(name=request.name, export=True))
+    async with aclosing(responses):
+        # Only the start: after it the volume was there, and a failure means that the archive is incomplete.
+        async with _noticing_absence(view, agents, node_id, request.name):
+            first = await anext(responses, None)
+        if first is not None:
+            yield first
         async for response in responses:
             yield response
 
@@ -135,7 +157,8 @@ async def remove_volume(
     node = view.nodes.get(node_id)
     # The claim goes last, so it still protects the data if the node refuses or does not answer.
     if node is not None and (not claims or name in node.description.volumes.names):
-        await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
+        async with _noticing_absence(view, agents, node_id, name):
+            await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
 
     def forget(transaction: Transaction) -> None:
         for claim in claims:

@@ -19,12 +19,9 @@ from swarmlet.cli.commands.compose.importing.archive import Contents, read_conte
 from swarmlet.cli.commands.compose.importing.old_server import OldServer
 from swarmlet.cli.commands.compose.importing.placement import Placed
 from swarmlet.cli.commands.volume.upload import send_data
-from swarmlet.cli.errors import CliError, DaemonError
+from swarmlet.cli.errors import CliError, DaemonError, NotFound
 from swarmlet.cli.requests import warn
 from swarmlet.rules.volumes import SHARED, import_name
-
-_NO_VOLUME = "it has no volume"
-"""In a node's refusal. Managers pass all refusals on with one status."""
 
 
 def find_old_node(client: Client, server: OldServer, nodes: Sequence[pb.Node]) -> str:
@@ -38,7 +35,7 @@ def find_old_node(client: Client, server: OldServer, nodes: Sequence[pb.Node]) -
             try:
                 list(_export(client, marker, node))
             except DaemonError as error:
-                if _NO_VOLUME not in str(error):
+                if not _is_missing(error):
                     raise
             else:
                 return node.id
@@ -78,7 +75,7 @@ def discard(client: Client, name: str, node_id: str) -> None:
     try:
         list(client.stream(client.control.RemoveVolume, lambda: request))
     except DaemonError as error:
-        if _NO_VOLUME not in str(error):
+        if not _is_missing(error):
             raise
 
 
@@ -107,6 +104,11 @@ def claim(client: Client, placed: Placed) -> None:
     )
     for each in (request, *bound):
         attention.warn(client.write(client.control.ClaimVolume, each).warnings)
+
+
+def _is_missing(error: DaemonError) -> bool:
+    """Whether the node lacks the volume. The text is for leaders up to 0.5, which have no status for that."""
+    return isinstance(error, NotFound) or "it has no volume" in str(error)
 
 
 def _export(client: Client, name: str, node: pb.Node) -> Generator[bytes, None, None]:
