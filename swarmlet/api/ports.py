@@ -15,6 +15,10 @@ _PORT_SOURCES = by_word(pb.PortSource)
 _PORTS_PER_FLAG_MAX = 65535
 
 
+class InvalidPortNumber(ValueError):
+    """A number or a range is wrong, and not another part of the text."""
+
+
 def parse_port(text: str) -> list[pb.PortConfig]:
     """Parses a published port, or a range of them, in the long or the short syntax.
 
@@ -65,9 +69,11 @@ def _long_ports(text: str) -> list[pb.PortConfig]:
 
 def _long_port_number(which: str, text: str) -> int:
     if not re.fullmatch(r"[0-9]+", text):
-        raise ValueError(f"invalid {which} port ({text}): value must be an integer: invalid syntax")
+        raise InvalidPortNumber(f"invalid {which} port ({text}): value must be an integer: invalid syntax")
     if int(text) > 65535:
-        raise ValueError(f"invalid {which} port ({text}): value must be an integer: value out of range")
+        raise InvalidPortNumber(
+            f"invalid {which} port ({text}): value must be an integer: value out of range"
+        )
     return int(text)
 
 
@@ -93,7 +99,9 @@ def _short_ports(text: str) -> list[pb.PortConfig]:
     if len(targets) == 1:
         targets = targets * len(sources)
     if len(targets) != len(sources):
-        raise ValueError(f"invalid ranges specified for container and host Ports: {rest} and {published}")
+        raise InvalidPortNumber(
+            f"invalid ranges specified for container and host Ports: {rest} and {published}"
+        )
     return [
         pb.PortConfig(
             protocol=_PROTOCOLS[protocol], target_port=target, published_port=source, host_ip=host_ip
@@ -105,8 +113,8 @@ def _short_ports(text: str) -> list[pb.PortConfig]:
 def _range(which: str, text: str) -> list[int]:
     match = re.fullmatch(r"(\d+)(?:-(\d+))?", text, re.ASCII)
     if match is None:
-        raise ValueError(f"invalid {which}: {text}")
+        raise InvalidPortNumber(f"invalid {which}: {text}")
     first, last = int(match[1]), int(match[2] or match[1])
     if last > _PORTS_PER_FLAG_MAX or first > last:
-        raise ValueError(f"invalid {which}: {text}")
+        raise InvalidPortNumber(f"invalid {which}: {text}")
     return list(range(first, last + 1))

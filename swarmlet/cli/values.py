@@ -22,6 +22,10 @@ SIZE = "a size such as 512m or 2g"
 """Descriptions of valid values, for the errors of flags."""
 
 
+class UnmetRequirement(ValueError):
+    """A reason that completes a sentence after the flag's name: "must be a percentage"."""
+
+
 def parse_positive_duration(text: str) -> int:
     nanoseconds = parse_duration(text)
     if nanoseconds < 0:
@@ -46,39 +50,39 @@ def format_bytes(size: int) -> str:
 
 def parse_percent(text: str) -> int:
     if not re.fullmatch(r"[1-9][0-9]?%?", text):
-        raise ValueError("must be a percentage from 1 to 99")
+        raise UnmetRequirement("must be a percentage from 1 to 99")
     return int(text.removesuffix("%"))
 
 
 def parse_uint(text: str) -> int:
     """A number from 0 to 2^64-1."""
     if not re.fullmatch(r"[0-9]+", text):
-        raise ValueError(f'must be {WHOLE}, not "{text}"')
+        raise UnmetRequirement(f'must be {WHOLE}, not "{text}"')
     if int(text) >= 2**64:
-        raise ValueError(f"must be less than 2^64, not {text}")
+        raise UnmetRequirement(f"must be less than 2^64, not {text}")
     return int(text)
 
 
 def parse_uint32(text: str) -> int:
     number = parse_uint(text)
     if number >= 2**32:
-        raise ValueError(f"must be less than 2^32, not {text}")
+        raise UnmetRequirement(f"must be less than 2^32, not {text}")
     return number
 
 
 def parse_int(text: str) -> int:
     """A number that fits in 64 bits with a sign."""
     if not re.fullmatch(r"[+-]?[0-9]+", text):
-        raise ValueError(f'must be a whole number, not "{text}"')
+        raise UnmetRequirement(f'must be a whole number, not "{text}"')
     if not -(2**63) <= int(text) < 2**63:
-        raise ValueError(f"must be between -2^63 and 2^63, not {text}")
+        raise UnmetRequirement(f"must be between -2^63 and 2^63, not {text}")
     return int(text)
 
 
 def parse_int32(text: str) -> int:
     number = parse_int(text)
     if not -(2**31) <= number < 2**31:
-        raise ValueError(f"must be between -2^31 and 2^31, not {text}")
+        raise UnmetRequirement(f"must be between -2^31 and 2^31, not {text}")
     return number
 
 
@@ -88,9 +92,9 @@ def parse_ratio(text: str) -> float:
     try:
         number = float(text)
     except ValueError:
-        raise ValueError(f'must be a number such as 0.2, not "{text}"') from None
+        raise UnmetRequirement(f'must be a number such as 0.2, not "{text}"') from None
     if not isfinite(number):
-        raise ValueError(f'must be a number such as 0.2, not "{text}"')
+        raise UnmetRequirement(f'must be a number such as 0.2, not "{text}"')
     return number
 
 
@@ -99,7 +103,7 @@ def parse_bool(text: str) -> bool:
         return True
     if text in ("0", "f", "F", "FALSE", "false", "False"):
         return False
-    raise ValueError(f'must be true or false, not "{text}"')
+    raise UnmetRequirement(f'must be true or false, not "{text}"')
 
 
 def human_duration(seconds: float) -> str:

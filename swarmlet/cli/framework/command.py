@@ -23,7 +23,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.completion import ALWAYS, Offer, for_flag, words
 from swarmlet.cli.framework.examples import EXAMPLES
 from swarmlet.cli.output.terminal import escaping_output
-from swarmlet.cli.values import parse_bool
+from swarmlet.cli.values import UnmetRequirement, parse_bool
 from swarmlet.util.plurals import counted
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -95,7 +95,7 @@ class Flag(click.ParamType):  # type: ignore[type-arg,unused-ignore]
             if self._must_be:
                 flag = max(param.opts, key=len)
                 raise UsageError(f'{flag} must be {self._must_be}, not "{value}"', ctx) from None
-            if str(error).startswith("must be "):
+            if isinstance(error, UnmetRequirement):
                 raise UsageError(f"{max(param.opts, key=len)} {error}", ctx) from None
             quoted = '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
             raise UsageError(f'invalid argument {quoted} for "{_names(param)}" flag: {error}', ctx) from None

@@ -18,7 +18,7 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.ca import unlockkey
 from swarmlet.ca.identity import FILE_NAME, Identity
 from swarmlet.ca.keyring import KeyRing
-from swarmlet.node.state.directory import Membership, StateDir
+from swarmlet.node.state.directory import Membership, StateDir, StateDirInUse
 from swarmlet.node.state.keys import Damaged, ManagerKeys, is_locked
 from swarmlet.raft.directory import JOURNAL, SNAPSHOT, check_not_diverged, open_journal
 from swarmlet.raft.recovery import Replayed, replay
@@ -58,9 +58,7 @@ def stopped_state(directory: Path) -> StateDir:
         raise FailedPrecondition(f"{directory} is not the state directory of a swarmlet daemon")
     try:
         return StateDir(directory)
-    except FailedPrecondition as error:
-        if "in use" not in error.message:
-            raise
+    except StateDirInUse:
         raise FailedPrecondition(
             f"a swarmlet daemon is using the state directory {directory}; stop it first"
         ) from None

@@ -40,6 +40,10 @@ Journal and snapshot have formats of their own, and the state in them has a feat
 R = TypeVar("R")
 
 
+class StateDirInUse(FailedPrecondition):
+    """Another process has locked the state directory."""
+
+
 @dataclass(frozen=True)
 class Membership:
     """What a node needs to find its swarm again."""
@@ -95,7 +99,7 @@ class StateDir:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._lock)
-            raise FailedPrecondition(
+            raise StateDirInUse(
                 f"the state directory {path} is in use by another swarmlet daemon; "
                 "give each daemon its own with --state-dir"
             ) from None

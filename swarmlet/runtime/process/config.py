@@ -120,7 +120,7 @@ def plan_command(program: Program, spec: pb.ExecSpec) -> Program:
     try:
         executable = _executable(spec.command[0], variables["PATH"], directory)
     except TaskRejected as error:
-        is_denied = str(error).endswith("permission denied")
+        is_denied = isinstance(error, _NotExecutable)
         raise TaskFailed(str(error), _CANNOT_RUN if is_denied else _NOT_FOUND) from None
     return replace(
         program,
@@ -196,6 +196,10 @@ def _home_of(uid: int) -> str:
         return "/"
 
 
+class _NotExecutable(TaskRejected):
+    """The permissions of a program, or of a directory on the way to it, forbid running it."""
+
+
 def _executable(name: str, path: str, directory: Path) -> str:
     if "/" not in name:
         if found := shutil.which(name, path=path):
@@ -205,11 +209,11 @@ def _executable(name: str, path: str, directory: Path) -> str:
     try:
         is_file = file.is_file()
     except PermissionError:  # of a directory on the way
-        raise TaskRejected(f'exec: "{name}": permission denied') from None
+        raise _NotExecutable(f'exec: "{name}": permission denied') from None
     if not is_file:
         raise TaskRejected(f'exec: "{name}": stat {name}: no such file or directory')
     if not os.access(file, os.X_OK):
-        raise TaskRejected(f'exec: "{name}": permission denied')
+        raise _NotExecutable(f'exec: "{name}": permission denied')
     return name
 
 

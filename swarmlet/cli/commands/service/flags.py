@@ -72,11 +72,11 @@ def _attachment(
 
 
 def _port(text: str) -> Any:
+    from swarmlet.api.ports import InvalidPortNumber, parse_port
+
     try:
-        return _attachment("parse_port")(text)
-    except ValueError as error:
-        if "Port" not in str(error) and " port (" not in str(error):
-            raise
+        return parse_port(text)
+    except InvalidPortNumber as error:
         raise ValueError(f"{error}: write numbers from 1 to 65535, such as 8080:80") from None
 
 

@@ -30,6 +30,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import availability_of, set_given, warn
 from swarmlet.cli.values import (
     DURATION,
+    UnmetRequirement,
     parse_int,
     parse_percent,
     parse_positive_duration,
@@ -46,7 +47,7 @@ TOKEN_VARIABLE = "SWARMLET_JOIN_TOKEN"
 def _parse_election_ticks(text: str) -> int:
     ticks, rest = divmod(parse_positive_duration(text), TICK_NS)
     if rest or not ELECTION_TICKS <= ticks <= ELECTION_TICKS_MAX:
-        raise ValueError("must be between 1s and 10s, in steps of 100ms")
+        raise UnmetRequirement("must be between 1s and 10s, in steps of 100ms")
     return ticks
 
 
