@@ -14,3 +14,6 @@ ROLLED_BACK = (
     pb.UPDATE_STATE_ROLLBACK_COMPLETED,
 )
 """The last change was a rollback, however far it has got."""
+
+CANNOT_ROLL_BACK = "It cannot be rolled back"
+"""In the message of a paused update. Released commands look for these words: do not change them."""

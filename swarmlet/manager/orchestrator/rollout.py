@@ -20,6 +20,7 @@ from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
+from swarmlet.api.updatestate import CANNOT_ROLL_BACK
 from swarmlet.control.resources.revisions import (
     network_names,
     rejoin_networks,
@@ -424,7 +425,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
     with acting_as(controller("auto-rollback")), tx.edit(service) as changed:
         if obstacle:
             changed.update_status.state = pb.UPDATE_STATE_PAUSED
-            changed.update_status.message = f"{message}. It cannot be rolled back: {obstacle}"
+            changed.update_status.message = f"{message}. {CANNOT_ROLL_BACK}: {obstacle}"
             return
         # A revision of its own, so that failures of the tasks that ran before it do not count.
         changed.spec_version.index = max(service.version.index, service.spec_version.index + 1)
