@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import docker_json, host_access, pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
+from swarmlet.api.ports import parse_port
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.ca import tokens
 from swarmlet.cli import values
@@ -156,8 +157,8 @@ PARSERS: Sequence[tuple[_Parser, str]] = [
     (lambda text: values.parse_moment(text, _MOMENT), "2026-01-02T03:04:05Z"),
     (values.natural_key, "web.10.a"),
     (values.familiar_image, "docker.io/library/nginx:1@sha256:" + "0" * 64),
-    (flag_parsers.parse_port, "published=8080,target=80,protocol=udp,mode=host"),
-    (flag_parsers.parse_port, "127.0.0.1:80-81:8080-8081/tcp"),
+    (parse_port, "published=8080,target=80,protocol=udp,mode=host"),
+    (parse_port, "127.0.0.1:80-81:8080-8081/tcp"),
     (flag_parsers.parse_mount, 'type=volume,"src=a",dst=/b,volume-opt=type=nfs,readonly'),
     (flag_parsers.parse_network, "name=front,alias=db,driver-opt=a=b"),
     (flag_parsers.parse_secret, "source=key,target=/k,uid=1,mode=0400"),

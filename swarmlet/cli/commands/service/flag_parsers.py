@@ -15,7 +15,6 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
-from swarmlet.api.ports import parse_port as parse_port
 from swarmlet.cli.values import parse_bool, parse_bytes, parse_fields, parse_positive_duration, parse_uint
 from swarmlet.util.fields import LONG_SYNTAX, parse_pair
 
