@@ -228,7 +228,8 @@ class _Overlay:
         self._known = {each[_KEY] for each in self._own}
         self._own |= {version[_FINGERPRINT] for version in before.left}
         self._removable = self._known if origin.generation == before.generation else set(before.tracked)
-        self._mount_points = {*map(path_key, mounts), *before.mount_points}
+        self._present_mount_points = set(map(path_key, mounts))
+        self._mount_points = {*self._present_mount_points, *before.mount_points}
         self._project: defaultdict[str, dict[str, _Entry]] = defaultdict(dict)
         self.owner = owner
         self.record = pb.FolderRecord(
@@ -300,7 +301,7 @@ class _Overlay:
                     found = ""
             is_own = False
         elif is_own and not is_folder and (new is None or wants_folder):
-            if new is None and path_key(path) in self._mount_points:
+            if new is None and path_key(path) in self._present_mount_points:
                 self.record.laid.extend(filter(None, [last]))
                 return
             if new is None and path_key(path) not in self._removable:

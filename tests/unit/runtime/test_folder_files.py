@@ -185,6 +185,15 @@ def test_a_mounted_file_stays_the_one_that_running_tasks_write_to(volume):
     assert volume.files() == {"config": "third"}
 
 
+def test_a_dropped_file_is_removed_once_no_container_has_a_mount_there(volume):
+    volume.lay({"app.conf": "1", "theme": "1"}, ["/app.conf"])
+
+    volume.lay({"theme": "1"}, ["/app.conf"])
+    assert (volume.data / "app.conf").exists()
+    volume.lay({"theme": "1"})
+    assert not (volume.data / "app.conf").exists()
+
+
 def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):
     volume.lay(FIRST, ["/app.conf"])
     write(volume.data, {"old/__pycache__/a.pyc": "x", "tmp/": "", "app.conf": ""})
