@@ -81,7 +81,7 @@ class FileChanges:
             text = "replacing deployed files by OLDER ones"
             yield self._notice(text, self.downgraded, undo, is_destructive=True)
         if self.replaced and not self.is_routine:
-            remedy = f"{undo}. This is not said of what is listed {self._below('files', self.replaced)}"
+            remedy = f"{undo}. If a checkout owns them, list them {self._below('files', self.replaced)}"
             yield self._notice("replacing files that git does not track", self.replaced, remedy, True)
         if self.uncompared:
             text = "the last deployment's files are unknown, so these may replace newer ones"

@@ -112,6 +112,13 @@ def _for_folder(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
     is_untracked = changes.unowned and not sources.tracked_files(source)
     files = {source} if is_untracked else _collapse_siblings(changes.unowned - data)
     data = _collapse_siblings(data) if files.isdisjoint(_collapse_siblings(data)) else data
+    # A build adds and drops such files, and an entry for each would follow neither.
+    groups = Counter(_group_of(path) for path in files if path.suffix and path.is_file())
+    shared = {group for group, count in groups.items() if count > 1} - set(map(_group_of, data))
+    yield from (
+        Entry(_printable(sources.shown(group)), Owner.PROJECT, sources.shown(source)) for group in shared
+    )
+    files = {path for path in files if _group_of(path) not in shared or not path.is_file()}
     for owner, paths in ((Owner.PROJECT, files), (Owner.SERVER, data)):
         patterns = {path: pattern_for(path, str) for path in paths}
         for path in paths:
@@ -128,6 +135,11 @@ def _collapse_siblings(paths: set[Path]) -> set[Path]:
         each for each, count in Counter(path.parent for path in paths).items() if count > _SIBLINGS_MAX
     }
     return {path for path in paths | crowded if crowded.isdisjoint(path.parents)}
+
+
+def _group_of(path: Path) -> Path:
+    """The pattern for the files of that folder with the same extension."""
+    return path.parent / (WILDCARD + path.suffix)
 
 
 def _printable(pattern: str) -> str:

@@ -126,7 +126,10 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
         tasks = client.find(pb.Task, pb.Filter(key="service", values=[service_id]))
         awaited = sorted({name for task in tasks for name in _AWAITED.findall(task.status.err)})
         if awaited:
-            yield "If the data's node is down, bring it back and run the command again, or restore a backup"
+            yield (
+                "If the data's node is down or drained, bring it back and run the command again, "
+                "or restore a backup"
+            )
         for name in awaited:
             yield f"`swarmlet volume release {name}` gives that data up; a cache needs pin_volumes: false"
         failed = [t for t in tasks if t.status.state == pb.TASK_STATE_FAILED and not t.one_off]

@@ -61,6 +61,12 @@ def proposed(translation):
             ["./d:/d"],
             {"files": ["./d/$$A: #[1]*", "./d/new*line*"]},
         ),
+        (
+            {"d/a": ""},
+            {"d/one.html": "", "d/two.html": "", "d/a.db": "text", "d/b.db": "text", "d/app.db": SQLITE},
+            ["./d:/d"],
+            {"files": ["./d/*.html", "./d/a.db*", "./d/b.db*"], "data": ["./d/app.db*"]},
+        ),
         ({"d/a": ""}, {f"d/{number}.o": "" for number in range(11)}, ["./d:/d"], {"files": ["./d/*"]}),
     ],
 )
