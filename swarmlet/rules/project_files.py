@@ -14,6 +14,7 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from swarmlet.api import pb
+from swarmlet.api.features import DATA_FOLDERS_LEVEL
 
 ARCHIVE_ROOT: Final = PurePosixPath("mount")
 """The archive's first entry: the file or folder that is mounted."""
@@ -86,6 +87,14 @@ def is_folder(mount: pb.Mount) -> bool:
 def data_volumes(service_labels: Mapping[str, str]) -> set[str]:
     """The volumes of a service's data folders. Releases before level 7 have not named them."""
     return set(service_labels.get(DATA_VOLUMES_LABEL, "").split(",")) - {""}
+
+
+def is_known_as_empty(node: pb.Node, volume: str) -> bool:
+    """Whether the node has nothing in the volume, and would have reported a write at once."""
+    is_current = (
+        node.status.state == pb.NODE_STATE_READY and node.description.feature_level >= DATA_FOLDERS_LEVEL
+    )
+    return is_current and volume in node.description.volumes.empty
 
 
 def saved_files(container: pb.ContainerSpec) -> dict[str, str]:

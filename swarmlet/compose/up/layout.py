@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.features import DATA_FOLDERS_LEVEL
+from swarmlet.rules.project_files import is_known_as_empty
 from swarmlet.rules.volumes import SHARED, is_path
 
 
@@ -70,6 +71,11 @@ class Layout:
             volume in each.names and volume not in (*each.empty, *(one.name for one in each.imported))
             for each in inventories
         )
+
+    def is_empty(self, volume: str) -> bool:
+        """Whether the nodes that have the volume are known to have nothing in it."""
+        holders = [node for node in self.nodes if volume in node.description.volumes.names]
+        return bool(holders) and all(is_known_as_empty(node, volume) for node in holders)
 
     def _container(self, service: str) -> pb.ContainerSpec:
         return self.specs.get(service, pb.ServiceSpec()).task_template.container_spec

@@ -79,14 +79,20 @@ class Nesting:
                 outer = PurePosixPath(mount.get("target", ""))
                 for target in (each for each in earlier if outer in PurePosixPath(each).parents):
                     path = Path(mount["source"], PurePosixPath(target).relative_to(outer))
-                    folder = self._deployed.folders.get(earlier[target])
-                    has_data = (folder is None or folder.is_written) and not self._sources.is_single_file(
+                    volume = earlier[target]
+                    is_seen = self._sources.covered(service, mount).isdisjoint({path, *path.parents})
+                    is_own = volume == self._sources.volume_name(path) and not self._sources.is_single_file(
                         path
                     )
-                    is_seen = self._sources.covered(service, mount).isdisjoint({path, *path.parents})
-                    if earlier[target] == self._sources.volume_name(path) and has_data and is_seen:
+                    if is_own and is_seen and self._may_have_data(volume, Path(mount["source"])):
                         found.add(path)
         return found
+
+    def _may_have_data(self, volume: str, outer: Path) -> bool:
+        """An empty volume gives way to the project's files, but stays in a data folder."""
+        if (folder := self._deployed.folders.get(volume)) is not None:
+            return folder.is_written
+        return not (self._sources.relative(outer) in self._deployed.sources and self._layout.is_empty(volume))
 
     def has_outer_writer(self, path: Path) -> bool:
         """Whether a service may write to the path through a folder around it, which then shares it."""

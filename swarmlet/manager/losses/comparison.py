@@ -11,9 +11,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.api.features import DATA_FOLDERS_LEVEL, PATH_CLAIMS_LEVEL
+from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.losses.advice import COPIED_EARLY, NO_DATA, how_to_copy, how_to_pin, how_to_stop
@@ -23,7 +24,7 @@ from swarmlet.manager.losses.slots import Data, SlotData, filled_at
 from swarmlet.placement.filters import VOLUME, Pipeline
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import archive_targets, folder_names, writable_copies
+from swarmlet.rules.project_files import archive_targets, folder_names, is_known_as_empty, writable_copies
 from swarmlet.rules.storage import Storage, claimable_names, finds_data, is_shared, mounts_by_target, name_for
 from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path, volume_argument
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
@@ -291,12 +292,9 @@ class _Comparison:
     def _gives_way_to_files(self, data: Data) -> bool:
         """Whether a project's files take the place of a volume to which no task has written."""
         node = self.view.nodes.get(data.node_id)
-        if node is None or data.target not in archive_targets(self.spec.task_template.container_spec):
-            return False
-        is_current = (
-            node.status.state == pb.NODE_STATE_READY and node.description.feature_level >= DATA_FOLDERS_LEVEL
-        )
-        return is_current and data.name in node.description.volumes.empty
+        targets = archive_targets(self.spec.task_template.container_spec)
+        is_covered = any(PurePosixPath(data.target).is_relative_to(target) for target in targets)
+        return node is not None and is_covered and is_known_as_empty(node, data.name)
 
     def _has_current_data(self, data: Data, name: str, node_id: str) -> bool:
         """Whether that volume or path has data, and a user has not filled the slot's present one later."""

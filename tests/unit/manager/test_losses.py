@@ -113,12 +113,15 @@ def test_a_drain_names_a_folder_that_an_earlier_release_has_copied_for_the_task(
     ("empty", "level", "is_lost"),
     [(["data"], FEATURE_LEVEL, False), ([], FEATURE_LEVEL, True), (["data"], 6, True)],
 )
-def test_a_project_s_files_may_take_the_place_of_a_volume_that_is_known_to_be_empty(empty, level, is_lost):
+@pytest.mark.parametrize("target", ["/data", "/"])
+def test_a_project_s_files_may_take_the_place_of_a_volume_that_is_known_to_be_empty(
+    empty, level, is_lost, target
+):
     objects, config = objects_of(with_mounts("web", VOLUME), names=["data"], empty=empty), a_config()
     objects[0].description.feature_level = level
     spec = with_mounts("web").spec
     spec.task_template.container_spec.configs.add(
-        config_id=config.id, file={"name": "/data", "writable": True, "archive_part": 1}
+        config_id=config.id, file={"name": target, "writable": True, "archive_part": 1}
     )
 
     assert bool(loss_warnings(make_store(a_cluster(), config, *objects).view, specs=[spec])) == is_lost

@@ -181,6 +181,17 @@ def test_a_folder_keeps_the_data_of_a_subfolder_that_nobody_mounts_any_more(tmp_
     assert second.stack.services["app"] == first.stack.services["app"]
 
 
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_a_project_s_folder_gets_back_a_subfolder_to_which_nobody_has_written(tmp_path, is_empty):
+    deployed = swarm(project(tmp_path, SITE))
+    inventory = deployed.layout.nodes[0].description.volumes
+    inventory.empty.extend(inventory.names if is_empty else ())
+
+    second = project(tmp_path, {"nginx": SITE["nginx"]}, deployed=deployed)
+
+    assert len(second.stack.services["nginx"].task_template.container_spec.mounts) == int(not is_empty)
+
+
 def test_an_upgrade_names_the_image_s_files_once_and_replaces_no_task(tmp_path):
     def notices(translation):
         return [each.text for each in translation.notices_of(["app"]) if "image's files" in each.text]
