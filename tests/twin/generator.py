@@ -6,7 +6,7 @@ import json
 from itertools import count
 from random import Random
 
-from tests.twin.project import MIGRATION, Project, Step
+from tests.twin.project import FILLED, MIGRATION, SUBMODULE, Project, Step
 
 MOUNTS = {
     "named": "store",
@@ -19,15 +19,37 @@ MOUNTS = {
     "settings.ini": "./settings.ini:ro",
     "config.json": "./config.json",
     "app": ".",
+    "dist": "./dist",
+    "logs": "./logs",
+    "public": "./public:ro",
+    "public/media": "./public/media",
+    "data/exports": "./data/exports",
+    "uploads/thumbs": "./uploads/thumbs",
 }
 """The sources by target. Other services than the first have a shared source read-only half of the time."""
 _FILES = {
     "conf": ["conf/keep", "conf/site"],
-    "uploads": ["uploads/keep", "uploads/default"],
+    "uploads": ["uploads/keep", "uploads/default", "uploads/install"],
     "settings.ini": ["settings.ini"],
     "config.json": ["config.json"],
     "app": ["src/keep", "src/main", "uploads/keep"],
+    "public": ["public/keep", "public/index"],
 }
+_NESTED = [
+    ("data", "data/exports"),
+    ("uploads", "uploads/thumbs"),
+    ("public", "public/media"),
+    ("app", "logs"),
+]
+_LISTS = {
+    "dist": [("files", "dist"), ("files", "dist/*")],
+    "uploads": [("files", "uploads/*.local"), ("data", "uploads/*.out")],
+    "data": [("data", "data"), ("data", "data/*")],
+    "logs": [("data", "logs")],
+    "public/media": [("data", "public/media")],
+    "uploads/thumbs": [("data", "uploads/thumbs")],
+}
+"""By mounted folder, what the owner may write into `x-swarmlet`."""
 _HEALTHCHECK = {"test": ["CMD", "busybox", "test", "-e", "/dev/shm/ready"], "interval": "2s"}
 UP = ("compose", "up")
 
@@ -51,13 +73,22 @@ class _Story:
         self._random = Random(seed)
         self._project = Project()
         self._numbers = count(1)
+        self._is_new = True
+        """Whether nothing has run yet."""
 
     def begin(self) -> None:
+        if self._chance(0.2):
+            self._add("without-git")
         names = ["web", *self._random.sample(["db", "worker"], self._random.choice([0, 1, 1, 1, 2]))]
         for name in names:
             self._add("service", name)
             for target in self._random.sample(list(MOUNTS), 3 if name == "web" else 1):
                 self._mount(name, target)
+        if self._chance(0.35):
+            for target in self._random.choice(_NESTED):
+                self._mount(self._random.choice(names), target)
+        if self._chance(0.3):
+            self._add("image", self._random.choice(names), FILLED)
         if "db" in names:
             self._add("needs", "web", "db")
             if self._chance(0.3):
@@ -79,6 +110,11 @@ class _Story:
         if self._chance(0.3):
             self._write("web.env")
             self._add("key", "web", "env_file", '"web.env"')
+        if self._chance(0.15):
+            self._add("with-network")
+        if self._chance(0.25):
+            self._move_from_compose()
+        self._is_new = False
         self._deploy_new_mounts()
 
     def act(self) -> None:
@@ -90,6 +126,10 @@ class _Story:
             self._stop_and_start: 1,
             self._down_and_up: 1.5,
             self._clone: 2,
+            self._take_turns: 2.5,
+            self._build_late: 2,
+            self._tidy: 1,
+            self._list: 1,
             self._rename: 1.5,
             self._change_services: 1,
             self._roll_back: 1,
@@ -98,6 +138,28 @@ class _Story:
             self._ask: 1.5,
         }
         self._random.choices(list(weights), list(weights.values()))[0]()
+
+    def _move_from_compose(self) -> None:
+        """The project runs under Compose alone, the checkout gets ahead of it, and its data is imported."""
+        if "uploads" not in self._project.services["web"].mounts and self._chance(0.6):
+            self._mount("web", "uploads")
+        if self._uses("external"):
+            self._add("create-volume", "server")
+        self._add("server", "up")
+        for _ in range(self._random.randint(1, 4)):
+            name = self._service()
+            self._add("server", "exec", "-T", name, *self._program(name))
+        if "uploads" in self._writable_folders("web") and self._chance(0.5):
+            self._add("server", "exec", "-T", "web", "twin", "delete", "uploads/install")
+        # Without git, nothing tells a file that the project has dropped from the server's data.
+        if self._project.has_git:
+            if (inner := self._inner_files()) and self._chance(0.5):
+                self._add("remove", self._random.choice(inner))
+            if self._chance(0.5):
+                self._edit()
+        if self._chance(0.3):
+            self._add("clone")
+        self._add("compose", "import")
 
     def _deploy_edit(self) -> None:
         self._edit()
@@ -139,10 +201,40 @@ class _Story:
         self._add(*UP)
 
     def _clone(self) -> None:
-        self._add("clone")
+        self._add("clone", *(["shallow"] if self._chance(0.5) else []))
         if self._chance(0.5):
             self._edit()
         self._add(*UP)
+
+    def _take_turns(self) -> None:
+        """One colleague deploys an ignored file. The other, who has the older one, deploys something else."""
+        self._add("switch")
+        if ignored := self._ignored_files():
+            self._write(self._random.choice(ignored))
+            self._add(*UP)
+            self._add("switch")
+        self._edit()
+        self._add(*self._random.choice([UP, UP, UP, ("compose", "restart")]))
+
+    def _build_late(self) -> None:
+        """An ignored file appears in a folder that may have been missing so far."""
+        folders = [each for each in ("dist", "data", "uploads", "public") if self._uses(each)]
+        if folders:
+            folder = "dist" if "dist" in folders and self._chance(0.7) else self._random.choice(folders)
+            self._write(f"{folder}/late{next(self._numbers)}.local")
+            self._add(*self._random.choice([UP, UP, UP, ("compose", "restart")]))
+
+    def _tidy(self) -> None:
+        """The owner removes an ignored file from this computer. The server still needs it."""
+        written = {each for name in self._project.services for each in self._writable_folders(name)}
+        if paths := [path for path in self._ignored_files() if path.rpartition("/")[0] in written]:
+            self._add("tidy", self._random.choice(paths))
+            self._add(*UP)
+
+    def _list(self) -> None:
+        if entries := [entry for folder in _LISTS if self._uses(folder) for entry in _LISTS[folder]]:
+            self._add("list", *self._random.choice(entries))
+            self._add(*UP)
 
     def _rename(self) -> None:
         name, number = self._service(), next(self._numbers)
@@ -216,24 +308,35 @@ class _Story:
 
     def _mount(self, name: str, target: str) -> None:
         source = MOUNTS[target]
-        is_shared = any(target in each.mounts for each in self._project.services.values())
+        is_shared = self._uses(target) or target == "data/exports"
         if is_shared and source and not source.endswith(":ro") and self._chance(0.5):
             source += ":ro"
         self._add("mount", name, target, source)
         for path in _FILES.get(target, ()):
             if path not in self._project.files:
                 self._write(path)
-        is_deployed = count_acts(self.steps) > 0
-        if target in ("uploads", "app", "conf") and not is_deployed and self._chance(0.6):
-            self._write(f"{'conf' if target == 'conf' else 'uploads'}/old.local")
+        if self._is_new:
+            self._add_first_files(target)
         if target == "app" and self._chance(0.5):
             self._add("mount", name, "app/data", "./data")
         if target in self._writable_folders(name) and self._chance(0.4):
             self._add("writes", name, target)
 
+    def _add_first_files(self, target: str) -> None:
+        folder = self._random.choice(["src", "uploads"]) if target == "app" else target
+        if folder in ("conf", "dist", "src", "uploads") and self._chance(0.6):
+            self._write(f"{folder}/old.local")
+        if folder in ("conf", "public", "src", "uploads") and self._chance(0.3):
+            self._write(f"{folder}/{SUBMODULE}/keep")
+            self._write(f"{folder}/{SUBMODULE}/style")
+        if target in _LISTS and self._chance(0.3):
+            self._add("list", *self._random.choice(_LISTS[target]))
+
+    def _uses(self, target: str) -> bool:
+        return any(target in each.mounts for each in self._project.services.values())
+
     def _deploy_new_mounts(self) -> None:
-        is_needed = any("external" in each.mounts for each in self._project.services.values())
-        if is_needed and ("create-volume",) not in self.steps:
+        if self._uses("external") and not any(step[0] == "create-volume" for step in self.steps):
             if self._chance(0.5):
                 self._add(*UP)
             self._add("create-volume")
@@ -246,6 +349,10 @@ class _Story:
         paths += ["config.json"] * 2 * ("config.json" in mounts)
         paths += ["uploads/default"] * ("uploads" in mounts and self._chance(0.5))
         paths += ["app/uploads/c.out"] * ("app" in mounts)
+        for outer, inner in _NESTED:
+            if outer in folders:
+                path = f"app/{inner}/d.out" if outer == "app" else f"{inner}/d.out"
+                paths += [path] * (3 if self._uses(inner) else 1)
         paths += ["conf/site"] * ("conf" in mounts and self._chance(0.2))
         if not paths or self._chance(0.15):
             return self._random.choice([("twin", "look"), ("twin", "exit", "3")])
@@ -256,7 +363,12 @@ class _Story:
 
     def _writable_folders(self, name: str) -> list[str]:
         mounts = self._project.services[name].mounts
-        return [each for each, source in mounts.items() if "." not in each and not source.endswith(":ro")]
+        # What a task writes into a folder that `files` lists is meant to be lost.
+        folders = (each for each in mounts if "." not in each and each != "dist")
+        return [each for each in folders if not mounts[each].endswith(":ro")]
+
+    def _ignored_files(self) -> list[str]:
+        return [path for path in self._project.files if path.endswith(".local")]
 
     def _editable_files(self) -> list[str]:
         """A folder keeps one file: git would remove it, and Compose's containers would keep the old one."""
@@ -280,5 +392,5 @@ class _Story:
 
     def _add(self, *step: str) -> None:
         self.steps.append(step)
-        if step[0] != "compose":
+        if step[0] not in ("compose", "server"):
             self._project.edit(step)

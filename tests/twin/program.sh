@@ -6,6 +6,7 @@ write_into() {
   for folder; do echo "task-$T_VERSION" >"$folder/$name.out"; done
 }
 
+# `sites.py` reads the same from outside, which costs less than a process in the container.
 look() {
   busybox env | busybox grep '^T_'
   busybox grep -H '' /etc/image
@@ -28,12 +29,8 @@ migrate) # NAME FOLDER...
   busybox sleep 1
   write_into "$@"
   ;;
-observe)
-  until [ -e /dev/shm/ready ]; do busybox usleep 20000; done
-  look
-  ;;
 look) look ;;
-save) look && echo "$3" >"$2" ;;
+save) look && busybox mkdir -p "$(busybox dirname "$2")" && echo "$3" >"$2" ;;
 delete) look && busybox rm -f "$2" ;;
 exit) look && exit "$2" ;;
 esac

@@ -1,8 +1,8 @@
 """A project's files, and the steps that edit them. Pure.
 
-Each file has one line that tells who wrote it: "git-N" if it is committed, "local-N" if git ignores it,
-and "task-N" if a container did. A step about something that is missing does nothing, so that the shrinker
-may leave out any step.
+Each file has one line that tells who wrote it: "git-N" if it is committed, "local-N" if git does not track
+it, "task-N" if a container wrote it, and "image-N" if it is the image's. A step about something that is
+missing does nothing, so that the shrinker may leave out any step.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import Any
 
 import yaml
@@ -17,6 +18,10 @@ import yaml
 Step = tuple[str, ...]
 
 IGNORED = (".env", "*.local", "*.out")
+SUBMODULE = "theme"
+"""Each folder of that name is a submodule."""
+FILLED = "filled"
+"""The image that has files where services mount folders."""
 MIGRATION = "migrate"
 """The service that runs to its end."""
 _DOCKERFILE = "ARG BASE\nFROM $BASE\nCOPY code.txt /etc/image\n"
@@ -41,11 +46,22 @@ class Service:
 class Project:
     services: dict[str, Service] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)
+    lists: dict[str, str] = field(default_factory=dict)
+    """By a mounted folder or a pattern in it, the list of `x-swarmlet` that has it: "files" or "data"."""
+    has_git: bool = True
+    has_network: bool = False
+    """Few have one: it is not compared, and costs more than all else that a container's start needs."""
 
     def edit(self, step: Step) -> None:
         match step:
             case ("service", name):
                 self.services.setdefault(name, Service())
+            case ("without-git",):
+                self.has_git = False
+            case ("with-network",):
+                self.has_network = True
+            case ("list", kind, entry):
+                self.lists[entry] = kind
             case ("write", path, content):
                 self.files[path] = f"T_FILE={content}\n"
             case ("remove", path):
@@ -85,6 +101,19 @@ class Project:
         pairs = ((name, need) for name, service in self.services.items() for need in service.needs)
         return {(name, need) for name, need in pairs if need in self.services}
 
+    def listed(self, kind: str) -> set[str]:
+        """The entries of that list whose folder a service mounts."""
+        sources = {text.partition(":")[0] for each in self.services.values() for text in each.mounts.values()}
+        entries = (entry for entry, each in self.lists.items() if each == kind)
+        return {entry for entry in entries if f"./{entry.partition('/*')[0]}" in sources}
+
+    def mirrored(self) -> set[str]:
+        """Without git, the files that no service can write to."""
+        sources = (text for each in self.services.values() for text in each.mounts.values())
+        writable = [text for text in sources if text.startswith(".") and not text.endswith(":ro")]
+        files = () if self.has_git else self.files
+        return {path for path in files if not any(map(PurePosixPath(path).is_relative_to, writable))}
+
     def render(self, play: str, image: str, host_folder: str) -> dict[str, str]:
         """All files of the checkout.
 
@@ -105,7 +134,11 @@ class Project:
                     volumes[source] = {}
                 mounts.append(f"{source and f'{source}:'}/{play}/{target}{colon}{mode}")
             services[name] = {**self._render_service(name, play, image), "volumes": mounts}
-        text = yaml.safe_dump({"services": services, "volumes": volumes})
+        document = {"services": services, "volumes": volumes}
+        for kind in ("files", "data"):
+            if entries := self.listed(kind):
+                document.setdefault("x-swarmlet", {})[kind] = [f"./{entry}" for entry in sorted(entries)]
+        text = yaml.dump(document, Dumper=yaml.CSafeDumper)
         files = {
             "compose.yaml": f"# git-{hashlib.sha256(text.encode()).hexdigest()[:6]}\n{text}",
             ".gitignore": "\n".join(["# git-0", *IGNORED, ""]),
@@ -113,21 +146,28 @@ class Project:
         if any(service.image == "build" for service in self.services.values()):
             files["image/Dockerfile"] = f"# git-0\n{_DOCKERFILE}"
             files["image/code.txt"] = "git-0\n"
-        return files | self.files
+        files |= self.files
+        if self.has_git:
+            return files
+        return {
+            path: text.replace("git-", "local-", 1) for path, text in files.items() if path != ".gitignore"
+        }
 
     def _render_service(self, name: str, play: str, image: str) -> dict[str, Any]:
         service = self.services[name]
         build = {"context": "image", "args": {"BASE": f"{image}:1"}}
         writes = [target for target in service.writes if target in service.mounts]
         needs = sorted(need for each, need in self.dependencies() if each == name)
+        tag = play if service.image == FILLED else service.image
         return {
-            **({"build": build} if service.image == "build" else {"image": f"{image}:{service.image}"}),
+            **({"build": build} if service.image == "build" else {"image": f"{image}:{tag}"}),
             "command": ["twin", "migrate" if name == MIGRATION else "serve", name, *writes],
             "working_dir": f"/{play}",
             "environment": {"T_VERSION": service.version, "T_DOTENV": "${T_FILE:-none}"},
             "labels": {"twin.play": play, "twin.service": name},
             "depends_on": {need: {"condition": self._condition(need)} for need in needs},
             "deploy": json.loads(json.dumps(_QUICK)),
+            **({} if self.has_network else {"network_mode": "none"}),
             **service.keys,
         }
 

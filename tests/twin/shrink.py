@@ -5,10 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from tests.twin.judge import COMMAND, IMAGE, ORDER, VARIABLES, Difference
+from tests.twin.judge import COMMAND, IMAGE, IMAGE_FILES, ORDER, VARIABLES, Difference
 from tests.twin.project import Step
 
-_EDITS = {IMAGE: ("image",), VARIABLES: ("version", "key"), ORDER: ("service", "needs")}
+_EDITS = {
+    IMAGE: ("image",),
+    IMAGE_FILES: ("image",),
+    VARIABLES: ("version", "key"),
+    ORDER: ("service", "needs"),
+}
+_MOVE = (("server", "up"), ("compose", "import"))
 
 
 def guesses(steps: list[Step], difference: Difference) -> list[list[Step]]:
@@ -16,23 +22,25 @@ def guesses(steps: list[Step], difference: Difference) -> list[list[Step]]:
 
     A try takes many seconds, and one of these most often saves a dozen.
     """
-    path = difference.subject.removeprefix("./")
+    path, file = difference.subject.removeprefix("./"), str(difference.path)
     services = {step[1] for step in steps if step[0] == "service"}
     service = set(steps[-1]) & services if difference.service == COMMAND else {difference.service}
     others = services - service if service else set()
 
     def is_related(step: Step) -> bool:
         match step:
-            case ("compose", *words):
-                return path in words
+            case ("compose" | "server", *words):
+                return any(word.endswith(file) for word in words) or step[:2] in _MOVE
+            case ("clone" | "create-volume" | "list", *_):
+                return True
             case (verb, *_) if verb in _EDITS.get(difference.kind, ()):
                 return True
             case ("service", name):
                 return name not in others
             case ("mount" | "writes", _, target, *_):
-                return f"{path}/".startswith(f"{target}/")
-            case ("write" | "remove" | "move", *files):
-                return any(path.endswith(file) or file == f"{path.partition('/')[0]}/keep" for file in files)
+                return any(f"{each}/".startswith(f"{target}/") for each in (path, file))
+            case ("write" | "remove" | "move" | "tidy", *files):
+                return file in files or f"{file.partition('/')[0]}/keep" in files
         return len(step) == 1
 
     commands = [index for index, step in enumerate(steps) if step[0] == "compose"]
@@ -65,7 +73,7 @@ def shrink(steps: list[Step], fails: Callable[[list[Step]], bool], seconds: floa
                     kept = rest
             size = 0 if size == 1 else (size + 1) // 2
 
-    first = next(index for index in kept if steps[index][0] == "compose")
+    first = next(index for index in kept if steps[index][0] in ("compose", "server"))
     drop(kept[first + 1 : -1])
     # With a service go all steps about it.
     for name in {step[1] for step in steps if step[0] == "service"} - set(steps[-1]):

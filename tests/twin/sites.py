@@ -5,10 +5,14 @@ from __future__ import annotations
 import io
 import os
 import shutil
+import socket
+import struct
 import subprocess
 import sys
 import tarfile
 import tempfile
+import threading
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -18,28 +22,32 @@ import docker
 import docker.errors
 
 from swarmlet.api import pb
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.lab import cluster, hosts
 from tests import cli_runner, docker_client, lab_logs
 from tests.e2e.conftest import Commands
 from tests.engine.engine import REGISTRY, root_file_system
-from tests.released.sources import ROOT
+from tests.released.sources import ROOT, restart_daemon
+from tests.twin.project import FILLED
 
 IMAGE = f"{REGISTRY}/twin"
 NODES, SERVER = ("manager1", "worker1", "worker2"), "worker3"
 HOST_FOLDER = "/srv"
 """Absolute paths lie below it. Swarmlet would not take one below /tmp for data."""
 TIMEOUT_SECONDS = 240
+FILLED_FOLDERS = ("conf", "data", "data/exports", "dist", "logs", "uploads")
 _UNHEALTHY = 'HEALTHCHECK --interval=200ms --retries=1 CMD ["false"]'
 
 Done = subprocess.CompletedProcess[str]
 
 
 class Engines:
-    """Looks at one side through its engines, and so in the same way at both."""
+    """Looks at one side through its engines and its hosts' `/proc`, and so in the same way at both."""
 
-    def __init__(self, urls: Iterable[str]) -> None:
+    def __init__(self, urls: Sequence[str]) -> None:
         self.clients = [docker.APIClient(url, version="auto", timeout=TIMEOUT_SECONDS) for url in urls]
+        self._processes = dict(zip(self.clients, map(_processes_of, urls), strict=True))
 
     def containers(self, play: str) -> list[tuple[docker.APIClient, dict]]:
         """The running containers of a play's services, without migrations and one-off commands."""
@@ -54,10 +62,10 @@ class Engines:
         replicas = defaultdict(list)
         for client, container in self.containers(play):
             # A container that has ended since the listing counts as missing.
-            with suppress(docker.errors.APIError):
-                output = client.exec_start(client.exec_create(container["Id"], ["twin", "observe"]))
-                if seen := parse(output.decode()):
-                    replicas[container["Labels"]["twin.service"]].append(seen)
+            with suppress(docker.errors.NotFound, FileNotFoundError, ProcessLookupError):
+                process = self._processes[client] / str(client.inspect_container(container)["State"]["Pid"])
+                seen = parse(_look(process, play))
+                replicas[container["Labels"]["twin.service"]].append(seen)
         view = {}
         for service, seen in replicas.items():
             view[service, "replicas"] = str(len(seen))
@@ -94,12 +102,14 @@ class Sites:
     def __init__(self, directory: Path, source: Path) -> None:
         self.directory = directory
         self.lab = Commands(directory / "lab")
-        self._source = source
+        self.client = source
+        """The version of the commands. At first it is that of the daemons."""
+        self._filled: set[str] = set()
+        self._importing = threading.Lock()
         self._environment = {
             **docker_client.install(directory, self._engine(NODES[0])),
             "PATH": f"{directory / 'bin'}:{os.environ['PATH']}",
             "HOME": str(directory / "home"),
-            "PYTHONPATH": str(source),
             "SWARMLET_LAB_DIR": str(self.lab.directory),
             "SWARMLET_HOST": f"unix://{self.lab.directory / NODES[0] / 'swarmlet.sock'}",
             # Compose does not accept the version of conda-forge's buildx.
@@ -110,30 +120,60 @@ class Sites:
         self._must("lab", "up", "--hosts", "--runtime", "docker", "--managers", "1", "--workers", "3")
         self._must("--host", f"unix://{self.lab.directory / SERVER / 'swarmlet.sock'}", "swarm", "leave")
         self._must("node", "rm", "--force", SERVER)
-        self.swarm, self.server = Engines(map(self._engine, NODES)), Engines([self._engine(SERVER)])
+        self.swarm, self.server = Engines([*map(self._engine, NODES)]), Engines([self._engine(SERVER)])
         for node in (*NODES, SERVER):
             # The hosts share this machine's disk, but an absolute path must be each one's own.
             own = self.directory / f"host-{node}"
             own.mkdir()
             self._must("lab", "exec", node, "--", "mount", "--bind", str(own), HOST_FOLDER)
         for tag in ("1", "2", "unhealthy"):
-            archive, changes = _image(tag), [_UNHEALTHY] if tag == "unhealthy" else None
-            for client in (*self.swarm.clients, *self.server.clients):
-                client.import_image_from_data(archive, repository=IMAGE, tag=tag, changes=changes)
+            self._load(tag, _image(tag), [_UNHEALTHY] if tag == "unhealthy" else None)
+
+    def upgrade(self) -> None:
+        """Restarts the daemons with this checkout's version."""
+        for node in NODES:
+            restart_daemon(self.lab, node, ROOT)
+
+        def is_upgraded() -> bool:
+            nodes, swarm = (
+                self.lab.nodes(NODES[0]),
+                self._control().GetCluster(pb.GetClusterRequest()).cluster,
+            )
+            levels = {swarm.feature_level, *(node.description.feature_level for node in nodes)}
+            return levels == {FEATURE_LEVEL} and all(
+                node.status.state == pb.NODE_STATE_READY for node in nodes
+            )
+
+        self.lab.until(is_upgraded, "all nodes are new", timeout=TIMEOUT_SECONDS)
+
+    def load_filled_image(self, play: str) -> None:
+        """Its tag is the play's name, since the mounts' targets have that."""
+        if play not in self._filled:
+            self._filled.add(play)
+            self._load(play, _image(FILLED, [f"{play}/{folder}/default.image" for folder in FILLED_FOLDERS]))
 
     def swarmlet(self, words: Sequence[str], folder: Path) -> Done:
-        if self._source == ROOT:
-            return cli_runner.run(words, environment=self._environment, cwd=folder, timeout=TIMEOUT_SECONDS)
-        return _run([sys.executable, "-m", "swarmlet", *words], folder, self._environment)
+        environment = self._environment | {"PYTHONPATH": str(self.client)}
+        if self.client == ROOT:
+            return cli_runner.run(words, environment=environment, cwd=folder, timeout=TIMEOUT_SECONDS)
+        return _run([sys.executable, "-m", "swarmlet", *words], folder, environment)
 
-    def docker(self, words: Sequence[str], folder: Path) -> Done:
-        return _run(["docker", *words], folder, self._environment | {"DOCKER_HOST": self._engine(SERVER)})
+    def compose(self, words: Sequence[str], folder: Path) -> Done:
+        """Runs Docker Compose on the server. Docker's client would start it twice."""
+        environment = self._environment | {"DOCKER_HOST": self._engine(SERVER)}
+        return _run([str(docker_client.PROGRAMS / "docker-compose"), *words], folder, environment)
 
-    def create_volume(self, name: str) -> None:
-        """Makes a volume with one file on the server and on one node, as a user does by hand."""
-        for client in (self.server.clients[0], self.swarm.clients[-1]):
+    def import_project(self, folder: Path) -> Done:
+        # Imports from one server share a temporary image, which each removes when it ends.
+        with self._importing:
+            return self.swarmlet(["compose", "import", self._engine(SERVER)], folder)
+
+    def create_volume(self, name: str, *, is_for_swarm: bool) -> None:
+        """Makes a volume with one file on the server, and also on one node, as a user does by hand."""
+        for client in (self.server.clients[0], *self.swarm.clients[-1:] * is_for_swarm):
             Path(client.create_volume(name)["Mountpoint"], "first.out").write_text("task-0\n")
-        self.lab.until(lambda: self._volumes(name), f"the swarm knows of {name}", timeout=TIMEOUT_SECONDS)
+        if is_for_swarm:
+            self.lab.until(lambda: self._volumes(name), f"the swarm knows of {name}", timeout=TIMEOUT_SECONDS)
 
     def state(self, play: str) -> list[object]:
         """What a command that refuses must leave as it is, beside the files that services see."""
@@ -152,11 +192,19 @@ class Sites:
         names = (each.spec.name for each in services if each.spec.name.startswith(play))
         if stacks := {name.partition("_")[0] for name in names}:
             self.swarmlet(["stack", "rm", *stacks], self.directory)
+        # Swarmlet takes imported data that no task has used for that of any new project with such a volume.
+        for volume in self._control().ListVolumes(pb.ListVolumesRequest()).volumes:
+            if volume.name.startswith(play) and volume.HasField("claim") and not volume.claim.uses:
+                self.swarmlet(["volume", "release", volume.name], self.directory)
         (client,) = self.server.clients
         for container in client.containers(all=True, filters={"label": f"twin.play={play}"}):
             client.remove_container(container["Id"], force=True, v=True)
         for network in client.networks(names=[play]):
             client.remove_network(network["Id"])
+
+    def _load(self, tag: str, archive: bytes, changes: list[str] | None = None) -> None:
+        for client in (*self.swarm.clients, *self.server.clients):
+            client.import_image_from_data(archive, repository=IMAGE, tag=tag, changes=changes)
 
     def _volumes(self, name: str) -> list[pb.Volume]:
         volumes = self._control().ListVolumes(pb.ListVolumesRequest()).volumes
@@ -196,11 +244,38 @@ def _run(words: Sequence[str], folder: Path, environment: dict[str, str]) -> Don
     )
 
 
-def _image(tag: str) -> bytes:
+def _processes_of(engine_url: str) -> Path:
+    """The `/proc` of the engine's host, which numbers its processes by itself."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(engine_url.removeprefix("unix://"))
+        pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return Path(f"/proc/{pid}/root/proc")
+
+
+def _look(process: Path, play: str) -> str:
+    """What `twin look` would print beside this process, once that has started. Raises OSError if it ends."""
+    root, deadline = process / "root", time.monotonic() + TIMEOUT_SECONDS
+    while "ready" not in os.listdir(root / "dev/shm"):  # noqa: PTH208
+        assert time.monotonic() < deadline, f"the program of {play} does not start"
+        time.sleep(0.02)
+    lines = (process / "environ").read_text().split("\0")
+    for folder, folders, names in os.walk(root / play):
+        folders[:] = (name for name in folders if name != ".git")
+        for file in (Path(folder, name) for name in names if name not in (".git", ".swarmlet-files")):
+            # Another container may remove it meanwhile.
+            with suppress(FileNotFoundError):
+                if not file.is_symlink() and (text := file.read_text(errors="replace")):
+                    lines.append(f"./{file.relative_to(root / play)}:{text.splitlines()[0]}")
+    # Last, since the walk says nothing if the process ends.
+    return "\n".join([*lines, f"/etc/image:{(root / 'etc/image').read_text()}"])
+
+
+def _image(tag: str, paths: Iterable[str] = ()) -> bytes:
     archive = io.BytesIO(root_file_system())
     files = {
         "bin/twin": Path(__file__).with_name("program.sh").read_bytes(),
         "etc/image": f"{tag}\n".encode(),
+        **dict.fromkeys(paths, b"image-1\n"),
     }
     with tarfile.open(fileobj=archive, mode="a") as tar:
         for name, data in files.items():

@@ -17,13 +17,14 @@ from tests.twin.shrink import guesses, shrink
 TABLE = """
 | command | what differs | how | the command says |
 |---|---|---|---|
-| `restart`, `exec` | project files | They stay old. | `SERVICE has other files` |
-| `up` | kept files | The task's stays. | `NOT updated in ...: FILE` |
-| `up`, in advance | written files | There are two. | `a copy of FILE at MOUNT` |
+| `restart`, `exec` | tracked files | They stay old. | `SERVICE has other files: ...FILE` |
+| `up` | files that only the swarm has | The task's stays. | `NOT updated in ...: FILE` |
+| `up` | untracked files | It stays here. | `NOT sent: ...FILE` |
+| `import`, in advance | untracked files | It stays there. | `NOT brought: FOLDER` |
+| `up`, in advance | files that a task wrote | There are two. | `a copy of FILE at MOUNT` |
 """
 UP = ("compose", "up")
-COMMANDS = set(compose.list_commands(click.Context(compose))) - {"import"}
-"""Compose has nothing like `import`."""
+COMMANDS = set(compose.list_commands(click.Context(compose)))
 
 
 def web(**files):
@@ -44,6 +45,9 @@ class TestGenerator:
 
         assert {step[2] for step in steps if step[0] == "mount"} >= MOUNTS.keys()
         assert {step[0] for step in steps} >= {"clone", "rename", "rename-folder", "move", "remove", "needs"}
+        assert {step[0] for step in steps} >= {"switch", "tidy", "without-git", "list", "server"}
+        assert {("clone", "shallow"), ("image", "web", "filled")} <= set(steps)
+        assert any("/theme/" in step[1] for step in steps if step[0] == "write")
         assert {verb_of(step) for step in steps if step[0] == "compose"} == COMMANDS
 
     def test_any_step_may_be_left_out(self):
@@ -71,17 +75,18 @@ class TestJudge:
             ("order", "right", "db before web", "stop order"),
             ("/etc/image", "2", "1", "image"),
             ("T_VERSION", "2", "1", "variables"),
-            ("./a", "git-2", "git-1", "project files"),
-            ("./a", "", "git-1", "project files"),
-            ("./a", "local-1", "", "ignored files"),
-            ("./a", "task-1", "git-1", "written files"),
-            ("./a", "", "task-1", "kept files"),
+            ("./a", "git-2", "git-1", "tracked files"),
+            ("./a", "", "git-1", "tracked files"),
+            ("./a", "local-1", "", "untracked files"),
+            ("./a", "task-1", "git-1", "files that a task wrote"),
+            ("./a", "", "task-1", "files that only the swarm has"),
+            ("./a", "", "image-1", "image's files"),
         ],
     )
     def test_a_silent_difference_is_a_finding(self, subject, compose, swarmlet, kind):
         views = (web() | ({("web", subject): value} if value else {}) for value in (compose, swarmlet))
 
-        assert kinds(Outcome("up", "converged", *views)) == [kind]
+        assert kinds(Outcome("up", "converged", *views, checkout={subject: compose})) == [kind]
 
     def test_a_missing_service_is_one_finding(self):
         assert kinds(Outcome("up", "", web(site="git-1"), {})) == ["running services"]
@@ -89,49 +94,120 @@ class TestJudge:
     @pytest.mark.parametrize(
         ("verb", "output", "ours", "passes"),
         [
-            ("restart", "web has other files", "git-1", True),
-            ("restart", "db has other files", "git-1", False),
-            ("start", "web has other files", "git-1", False),
-            ("restart", "web has other files", "task-1", False),
-            ("up", "NOT updated in volume v: site", "task-1", True),
-            ("up", "NOT updated in volume v: other\nsite", "task-1", False),
+            ("restart", "web has other files: conf/site", "git-1", True),
+            ("restart", "db has other files: conf/site", "git-1", False),
+            ("start", "web has other files: conf/site", "git-1", False),
+            ("restart", "web has other files: conf/site", "task-1", False),
+            ("up", "NOT updated in volume shop_dir-conf: site", "task-1", True),
+            ("up", "NOT updated in volume shop_dir-conf: other\nconf/site", "task-1", False),
         ],
     )
     def test_a_row_covers_only_its_commands_kinds_and_words(self, verb, output, ours, passes):
         assert (kinds(Outcome(verb, output, web(site="git-2"), web(site=ours))) == []) == passes
 
+    @pytest.mark.parametrize(
+        ("line", "passes"),
+        [
+            ("./conf: NOT sent: a, site.", True),
+            ("NOT sent: conf/", True),
+            ("NOT sent: ./conf/site", True),
+            ("./conf: NOT sent: a and 1 more", False),
+            ("./conf: NOT sent: a. List ./conf below files", False),
+            ("./conf: NOT sent: site.old, website, sub/site, site/", False),
+            ("./config: NOT sent: site", False),
+            ("./conf/sub: NOT sent: site", False),
+        ],
+    )
+    def test_a_line_must_name_exactly_the_file_or_a_folder_around_it(self, line, passes):
+        outcome = Outcome("up", line, web(site="local-1"), web(), checkout={"./conf/site": "local-1"})
+
+        assert (kinds(outcome) == []) == passes
+
+    def test_each_up_must_name_what_the_checkout_has_and_a_service_lacks(self):
+        judging = Judge(read_table(TABLE))
+        given = {"started": {"web"}, "checkout": {"./conf/site": "local-1"}}
+        judging.accept(Outcome("up", "NOT sent: conf/site", web(site="local-1"), web(), **given))
+
+        assert kinds(Outcome("ps", "", web(site="local-1"), web()), judging) == []
+        assert kinds(Outcome("up", "", web(site="local-1"), web(), **given), judging) == ["untracked files"]
+
+    def test_no_line_excuses_a_loss(self):
+        judging, newer = Judge(read_table(TABLE)), web(site="local-2")
+        assert kinds(Outcome("up", "", newer, web(site="local-1")), judging) == []
+        judging.accept(Outcome("up", "", newer, newer))
+        judging.accept(Outcome("down", "", {}, {}))
+
+        assert kinds(Outcome("up", "NOT sent: conf/site", newer, web(site="local-1")), judging) == [
+            "lost files"
+        ]
+
+    def test_without_git_a_removal_from_a_read_only_folder_is_no_loss(self):
+        judging, before = Judge(read_table(TABLE)), web(site="local-2")
+        judging.accept(Outcome("up", "", before, before))
+
+        assert kinds(Outcome("up", "", before, web()), judging) == ["lost files"]
+        assert kinds(Outcome("up", "", before, web(), mirrored={"conf/site"}), judging) == ["untracked files"]
+
+    @pytest.mark.parametrize(("said", "passes"), [("NOT brought: conf", True), ("NOT brought: logs", False)])
+    def test_an_import_must_name_what_it_leaves_behind(self, said, passes):
+        judging = Judge(read_table(TABLE))
+        judging.note_import(said, web(site="local-1"))
+        later = Outcome("up", "", web(site="local-2"), web(), checkout={"./conf/site": "local-2"})
+
+        assert (kinds(Outcome("up", "", web(site="local-1"), web()), judging) == []) == passes
+        assert kinds(later, judging) == ["untracked files"]
+
     def test_a_difference_that_was_named_passes_until_it_changes(self):
         judging = Judge(read_table(TABLE))
-        judging.accept(Outcome("up", "NOT updated in v: site", web(site="git-2"), web(site="task-1")))
+        judging.accept(Outcome("up", "NOT updated in v: conf/site", web(site="git-2"), web(site="task-1")))
 
         assert kinds(Outcome("up", "", web(site="git-2"), web(site="task-1")), judging) == []
-        assert kinds(Outcome("up", "", web(site="git-3"), web(site="task-1")), judging) == ["kept files"]
+        assert kinds(Outcome("up", "", web(site="git-3"), web(site="task-1")), judging) == [
+            "files that only the swarm has"
+        ]
 
-    @pytest.mark.parametrize(("said", "passes"), [("site at /conf", True), ("site at /other", False)])
+    @pytest.mark.parametrize(
+        ("said", "passes"),
+        [
+            ("a copy of conf/site at /conf", True),
+            ("a copy of conf/site at /other", False),
+            ("Mount of web: a copy of conf/site at /conf", False),
+        ],
+    )
     def test_what_a_program_may_do_later_is_named_in_advance(self, said, passes):
         judging = Judge(read_table(TABLE))
-        judging.accept(Outcome("up", f"a copy of {said}", web(), web()))
+        judging.accept(Outcome("up", said, web(), web()))
 
         assert (kinds(Outcome("exec", "", web(site="task-1"), web(site="git-1")), judging) == []) == passes
 
     def test_outdated_files_must_be_named_again_or_be_brought(self):
         judging, views = Judge(read_table(TABLE)), (web(site="git-2"), web(site="git-1"))
-        judging.accept(Outcome("restart", "web has other files", *views))
+        judging.accept(Outcome("restart", "web has other files: conf/site", *views))
 
-        assert kinds(Outcome("up", "", *views), judging) == ["project files"]
+        assert kinds(Outcome("up", "", *views), judging) == ["tracked files"]
 
     def test_a_pull_excuses_only_services_that_the_command_leaves_alone(self):
         old, new = web(site="git-1"), web(site="git-2")
         seen = {(COMMAND, "./conf/site"): "git-1"}
 
-        assert kinds(Outcome("ps", "", new, old, old, pulled={"site"})) == []
+        assert kinds(Outcome("ps", "", new, old, old, pulled={"conf/site"})) == []
         assert kinds(Outcome("ps", "", new, old, old, pulled={"other"})) != []
-        assert kinds(Outcome("ps", "", new, web(), old, pulled={"site"})) != []
-        assert kinds(Outcome("ps", "", web(site="task-2"), old, old, pulled={"site"})) != []
-        assert kinds(Outcome("start", "", new, old, old, started={"web"}, pulled={"site"})) != []
-        assert kinds(Outcome("exec", "", dict.fromkeys(seen, "git-2"), seen, seen, pulled={"site"})) != []
+        assert kinds(Outcome("ps", "", new, web(), old, pulled={"conf/site"})) != []
+        assert kinds(Outcome("ps", "", web(site="task-2"), old, old, pulled={"conf/site"})) != []
+        assert kinds(Outcome("start", "", new, old, old, started={"web"}, pulled={"conf/site"})) != []
+        assert (
+            kinds(Outcome("exec", "", dict.fromkeys(seen, "git-2"), seen, seen, pulled={"conf/site"})) != []
+        )
 
-    @pytest.mark.parametrize("row", ["| `up` | anything | | `two words` |", "| `up` | image | | `...` |"])
+    @pytest.mark.parametrize(
+        "row",
+        [
+            "| `up` | anything | | `two words` |",
+            "| `up` | image | | `...` |",
+            "| `up` | files that only the swarm has | | `two words` |",
+            "| `up` | lost files | | `two words FILE` |",
+        ],
+    )
     def test_a_row_that_would_excuse_anything_is_refused(self, row):
         with pytest.raises(ValueError, match="this row needs"):
             read_table(row)
@@ -169,15 +245,46 @@ class TestShrink:
 def test_a_pull_keeps_the_servers_data_and_inodes_and_a_clone_lacks_ignored_files(tmp_path):
     checkouts = Checkouts(tmp_path, "shop")
     files = {".gitignore": "*.local\n.env\n", "conf": "git-1", "old.local": "local-1", ".env": "local-2"}
-    checkouts.commit(files)
+    checkouts.commit(files, {".env"})
     checkouts.pull()
     (checkouts.server / "conf").write_text("task-1")
 
     with (checkouts.server / "conf").open() as mounted:
         checkouts.clone()
-        checkouts.commit(files | {"conf": "git-2"})
+        checkouts.commit(files | {"conf": "git-2"}, {".env"})
         checkouts.pull()
 
         assert mounted.read() == "git-2"
     assert {path.name for path in checkouts.server.iterdir()} == {".git", *files}
     assert {path.name for path in checkouts.laptop.iterdir()} == {".git", *files} - {"old.local"}
+
+
+@pytest.mark.parametrize("has_git", [True, False])
+def test_a_colleague_gets_what_is_shared_and_keeps_an_older_ignored_file(tmp_path, has_git):
+    checkouts = Checkouts(tmp_path, "shop", has_git=has_git)
+    files = {".gitignore": "*.local\n", "conf/theme/style": "git-1", "users.local": "local-2"}
+    checkouts.commit(files)
+    checkouts.switch()
+    checkouts.commit(files | {"conf/theme/style": "git-3", "users.local": "local-4"})
+
+    checkouts.switch()
+    checkouts.pull()
+
+    folders, names = (checkouts.laptop, checkouts.server), ("conf/theme/style", "users.local")
+    assert [(folder / name).read_text() for folder in folders for name in names] == [
+        *("git-3", "local-2"),
+        *("git-3", "local-4"),
+    ]
+    assert (checkouts.laptop / "conf/theme/.git").exists() == has_git
+
+
+def test_a_shallow_clone_lacks_submodules_until_it_is_completed(tmp_path):
+    checkouts = Checkouts(tmp_path, "shop")
+    checkouts.commit({"conf/theme/style": "git-1"})
+
+    checkouts.clone(is_shallow=True)
+    assert not [*(checkouts.laptop / "conf/theme").iterdir()]
+    checkouts.commit({"conf/theme/style": "git-2"})
+    checkouts.complete()
+
+    assert (checkouts.laptop / "conf/theme/style").read_text() == "git-2"
