@@ -151,7 +151,9 @@ class Contents:
 
     def _make_guesses(self) -> Guesses:
         files = (p for p, m in self._before.items() if not (m.is_folder or m.git or p.name in PLACEHOLDERS))
-        sent = {parent for path in files for parent in path.parents}
+        # What `files` lists says nothing about the files beside it.
+        guessed = (path for path in files if self._owner(path) is not Owner.PROJECT)
+        sent = {parent for path in guessed for parent in path.parents}
         if not self._deployed and self._sources.was_sent(self._source):
             sent.add(self._source)
         return Guesses(

@@ -87,6 +87,15 @@ def test_without_git_a_likely_data_folder_stays_behind_unless_it_was_sent(shop):
     assert sent(mounting(shop, ".:/app", deployed=earlier)).keys() == files.keys()
 
 
+def test_without_git_a_listed_file_does_not_make_the_next_up_send_the_data_beside_it(shop):
+    given = {"top": "x-swarmlet: {files: [./uploads/*.png]}"}
+    first = mounting(shop, "./uploads:/uploads", files={"uploads/logo.png": "", "uploads/a": ""}, **given)
+
+    second = mounting(shop, "./uploads:/uploads", deployed=deployed_by(first), **given)
+
+    assert sent(first).keys() == sent(second).keys() == {"logo.png"}
+
+
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 def test_a_fresh_clone_removes_what_git_dropped_and_nothing_else(shop, mode):
     commit(shop, {".gitignore": "pics\n.env", "d/code": "1", "d/old": "1", "d/pics/a": "a", "d/.env": "e"})
