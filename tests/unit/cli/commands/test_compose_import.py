@@ -199,6 +199,26 @@ def test_a_dropped_file_is_brought_if_only_the_old_server_has_that_content(moved
     assert contents.unknown == ["edited", "hotfix"]
 
 
+def test_a_file_that_both_a_commit_and_the_old_server_have_changed_stays_a_conflict(moved, tmp_path):
+    _, old, deploy = moved
+    write(old, {"site/index": "saved", "site/fixed": "saved"})
+
+    files, _ = deploy()
+
+    assert (files["index"], files["fixed"]) == ("saved", "saved")
+    assert folder_files.Folder(tmp_path / "volume/_data").report("site").conflicts == ["fixed"]
+
+
+def test_the_old_servers_git_is_also_asked_about_a_single_file(moved):
+    project, old, _ = moved
+    server = Server([a_container("web", ("/opt/shop/site/fixed", "/fixed"))], checkout=old)
+    server.first_entries = lambda _: Server().first_entries("a.file")
+
+    (item,) = discovered(project, 'volumes: ["./site/fixed:/fixed"]', server).items
+
+    assert PurePosixPath("fixed") in item.files.old_index
+
+
 def test_without_git_on_the_old_server_all_that_it_lacks_is_named(moved):
     _, old, deploy = moved
     shutil.rmtree(old / ".git")

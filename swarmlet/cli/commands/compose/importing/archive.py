@@ -230,7 +230,7 @@ def _without_project_files(
                     continue
                 content = None if found is None else io.BytesIO(data)
             contents.changed += [member.name] if path in files.members else []
-        if path in files.members:
+        if path in files.members and not _is_changed_by_commit(path, files):
             record.imported.append(path_key(_in_record(path)))
         elif path in files.unknown:
             contents.unknown.append(member.name)
@@ -242,6 +242,12 @@ def _without_project_files(
     record.laid.extend(_deleted(missing, files, contents))
     data = record.SerializeToString()
     yield _new_member(RECORD, tarfile.REGTYPE, 0o600, len(data)), io.BytesIO(data)
+
+
+def _is_changed_by_commit(path: PurePosixPath, files: ProjectFiles) -> bool:
+    """Whether `git pull` on the old server would change the file. Then each `up` names the conflict."""
+    old = (files.old_index or {}).get(path)
+    return old is not None and old not in blob_ids(files.members[path].data)
 
 
 def _is_left_out(path: PurePosixPath, files: ProjectFiles) -> bool:

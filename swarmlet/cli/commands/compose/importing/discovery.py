@@ -143,8 +143,8 @@ class Discovery:
         self._explained |= {source, item.source}
         if is_folder(mount):
             folder = PurePosixPath(old_path or source)
-            is_whole = folder.is_absolute() and FILE_LABEL not in mount.volume_options.labels
-            index = self._tracking.files_in(folder) if is_whole else None
+            folder = folder.parent if FILE_LABEL in mount.volume_options.labels else folder
+            index = self._tracking.files_in(folder) if folder.is_absolute() else None
             item.files = project_files(self.translation, name, uses, index)
             item.shown = shown(self.translation.sources[name].relative)
         elif name in self.translation.sources:
