@@ -119,18 +119,20 @@ class Twins:
                 self.checkouts.tidy(path)
             case ("rename-folder",):
                 if not self._view:
+                    # For Swarmlet it is a new project, which has only what this checkout has.
+                    self.commit(needed=["*"])
                     self.checkouts.rename(f"{self.checkouts.laptop.name}x")
             case ("create-volume", *places):
                 self._sites.create_volume(f"{self.name}-external", is_for_swarm=places != ["server"])
             case step:
                 self._project.edit(step)
 
-    def commit(self) -> None:
-        """Writes the edits into the current checkout."""
+    def commit(self, needed: Iterable[str] = ()) -> None:
+        """Writes the edits into the current checkout, which also gets the `needed` ignored files."""
         if any(service.image == FILLED for service in self._project.services.values()):
             self._sites.load_filled_image(self.name)
         # What `files` lists is deployed as the checkout has it, so the team builds or copies it first.
-        needed = {".env", *self._project.listed("files")}
+        needed = {*needed, ".env", *self._project.listed("files")}
         self.checkouts.commit(self._project.render(self.name, IMAGE, HOST_FOLDER), needed)
 
     def _on_server(self, step: Step) -> Done:
