@@ -16,8 +16,8 @@ from tests.twin.sites import running_sites
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(1800)]
 
-SEEDS, ACTS = (8, 23, 51, 53, 55), 8
-"""Each of them fails on 0.4."""
+SEEDS, ACTS = (16, 27, 34, 37, 40), 8
+"""Each of them fails on 0.5."""
 FAULTS_OF_0_4 = {
     ("up", "lost files", "a clone"): """
         mount web conf ./conf:ro
