@@ -67,6 +67,8 @@ def committed_blobs(folder: Path) -> dict[Path, set[str]]:
     blobs: dict[Path, set[str]] = {}
     for change, name in zip(words[::2], words[1::2], strict=False):
         blobs.setdefault(folder / name, set()).update(change.split()[2:4])
+    for submodule in _submodules(folder):
+        blobs |= committed_blobs(submodule)
     return blobs
 
 
@@ -74,9 +76,21 @@ def dropped_files(folder: Path, history: Mapping[Path, set[str]]) -> set[Path]:
     """Returns those files of `committed_blobs` that git no longer tracks or ignores. Raises GitFailed."""
     tracked = {folder / name for name in _git(folder, "ls-files", "-z")}
     gone = {path for path in history.keys() - tracked if not os.path.lexists(path)}
+    dropped = set()
+    for submodule in _submodules(folder):
+        inner = {path: history[path] for path in gone if submodule in path.parents}
+        dropped |= dropped_files(submodule, inner)
+        gone -= inner.keys()
     names = b"\0".join(os.fsencode(path.relative_to(folder)) for path in gone)
     ignored = _git(folder, "check-ignore", "-z", "--stdin", stdin=names) if gone else ()
-    return gone - {folder / name for name in ignored}
+    return dropped | (gone - {folder / name for name in ignored})
+
+
+def _submodules(folder: Path) -> list[Path]:
+    """Returns those in the folder that are checked out. Raises GitFailed."""
+    entries = (line.partition("\t") for line in _git(folder, "ls-files", "-z", "--stage"))
+    paths = (folder / name for details, _, name in entries if details.startswith(SUBMODULE_MODE))
+    return [path for path in paths if path != folder and os.path.lexists(path / ".git")]
 
 
 def parse_index(data: bytes) -> dict[str, tuple[str, str]]:

@@ -188,6 +188,23 @@ def test_an_imported_folder_is_what_git_pull_makes_of_it_on_the_old_server(moved
     assert contents.dropped == ["edited", "gone/a", "left/a", "old"]
 
 
+def test_a_submodule_s_commits_count_like_the_project_s(moved):
+    project, old, deploy = moved
+    commit(project / "site/theme", {"style": "1", "dropped": "1"})
+    write(project, {".gitmodules": '[submodule "theme"]\npath = site/theme\nurl = ./theme\n'})
+    git(project, "config", "submodule.theme.active", "true")
+    commit(project)
+    shutil.copytree(project / "site/theme", old / "site/theme")
+    git(old, "add", "site/theme")
+    (project / "site/theme/dropped").unlink()
+    commit(project / "site/theme", {"style": "2"})
+    commit(project)
+
+    files, _ = deploy()
+
+    assert (files["theme/style"], "theme/dropped" in files) == ("2", False)
+
+
 def test_a_dropped_file_is_brought_if_only_the_old_server_has_that_content(moved):
     _, old, deploy = moved
     write(old, {"site/edited": "by a task", "site/hotfix": "committed there"})
