@@ -200,7 +200,7 @@ async def test_up_says_what_changes_and_not_what_stays(shop):
 
     output = await shop.up()
 
-    assert 'compose.override.yaml is deployed too. If it is for development, use "-f ' in output
+    assert 'compose.override.yaml is deployed too\n  If it is for development, use "-f ' in output
     assert "Ports of web, open on every node: *:8000->80/tcp" in output
     assert "Mount of web: ./web.conf" in output
     assert "db" not in output.replace(str(shop._directory), "").split("(id:")[0]
