@@ -532,7 +532,7 @@ class Daemon:
         try:
             yield keystore
         except BaseException:
-            await self._abandon()
+            await run_to_completion(self._abandon())
             raise
         assert self.swarm is not None
         # From now on, a restarted daemon is in the swarm. Identity and addresses may have changed by now.
@@ -578,7 +578,8 @@ class Daemon:
         try:
             await swarm.start()
         except BaseException:
-            await swarm.stop()
+            # A request is cancelled at its deadline, and again when its client hangs up.
+            await run_to_completion(swarm.stop())
             raise
         self.swarm = swarm
         return swarm

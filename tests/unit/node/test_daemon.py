@@ -296,6 +296,37 @@ async def test_a_manager_that_the_others_refuse_gives_up_its_vote_and_is_in_no_s
     await node.stop()
 
 
+async def test_a_join_that_is_cancelled_twice_still_stops_what_it_has_started(tmp_path, monkeypatch):
+    """First its deadline passes, and then its client hangs up."""
+    starting, stopping, may_stop, stopped = (asyncio.Event() for _ in range(4))
+
+    async def start(_):
+        starting.set()
+        await asyncio.Future()
+
+    async def stop(_):
+        stopping.set()
+        await may_stop.wait()
+        stopped.set()
+
+    node = a_node_that_joins(tmp_path, monkeypatch, asyncio.Event().wait)
+    monkeypatch.delattr(node, "_enter")
+    monkeypatch.setattr(
+        daemon,
+        "SwarmNode",
+        type("Node", (), {"__init__": lambda *_, **__: None, "start": start, "stop": stop}),
+    )
+    joining = asyncio.create_task(node.join(pb.SwarmJoinRequest(remote_address="10.0.0.1:2377")))
+    for reached in (starting, stopping):
+        await reached.wait()
+        joining.cancel()
+    may_stop.set()
+
+    await asyncio.wait([joining])
+    assert (joining.cancelled(), stopped.is_set(), node._state.membership()) == (True, True, None)
+    await node.stop()
+
+
 def test_a_manager_that_still_waits_to_be_accepted_may_leave_without_harm() -> None:
     joining = cast(RaftNode, SimpleNamespace(members=[]))
 
