@@ -120,7 +120,7 @@ class ProjectFolders:
         if mounts:
             self._mounted[task.id] = directories
         inner = inner_mounts(mounts, directories)
-        if not container["State"]["Running"]:
+        if mounts and not container["State"]["Running"]:
             await self.data.prepare(task, container, directories, inner)
         if not (folders or inner or (mounts and kept is not None and kept.exists())):
             return
