@@ -19,7 +19,7 @@ from benchmarks.harness import Report, run
 from benchmarks.peers.swarm import PeerMissing
 from tests.deploy.laptop import SHARED_KERNEL, Client, client_of
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import why_not
+from tests.deploy.playbook_swarm import why_not
 
 RATIO_MAX = 1.5
 HOSTS = ("node2", "node3", "node4")

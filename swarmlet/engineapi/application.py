@@ -24,8 +24,8 @@ from swarmlet.engineapi import (
     volumes,
 )
 from swarmlet.engineapi.clients import client
+from swarmlet.engineapi.daemon_interface import NODE, Node, node_of
 from swarmlet.engineapi.engine import ENGINES, close_engines
-from swarmlet.engineapi.node import NODE, Node, node_of
 from swarmlet.engineapi.params import BODY_BYTES_MAX
 from swarmlet.engineapi.peers import identify
 from swarmlet.engineapi.proxy import send_to_engine

@@ -17,6 +17,7 @@ from aiohttp import web
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError, Unavailable
 from swarmlet.control.interface import ControlInterface
+from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.engine import Engine, engine_of
 from swarmlet.engineapi.local_networks import (
     SWARM_ID,
@@ -26,7 +27,6 @@ from swarmlet.engineapi.local_networks import (
     with_swarm_network_ids,
 )
 from swarmlet.engineapi.networks import local_network_to_join
-from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import json_response

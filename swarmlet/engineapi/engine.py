@@ -16,7 +16,7 @@ from aiohttp import web
 from yarl import URL
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.engineapi.node import node_of
+from swarmlet.engineapi.daemon_interface import node_of
 from swarmlet.engineapi.versions import NEWEST, bare_path
 from swarmlet.runtime.docker.api.connection import (
     ApiVersions,

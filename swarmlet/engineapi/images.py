@@ -7,7 +7,7 @@ import asyncio
 from aiohttp import web
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.engineapi.node import node_of
+from swarmlet.engineapi.daemon_interface import node_of
 from swarmlet.engineapi.responses import json_response, refusal
 from swarmlet.engineapi.versions import version_of
 from swarmlet.registry import credentials

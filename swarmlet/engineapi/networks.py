@@ -21,6 +21,7 @@ from swarmlet.api.errors import (
 from swarmlet.api.networkresource import network_resource, network_services, read_resource
 from swarmlet.control.filters import has_prefix
 from swarmlet.control.interface import ControlInterface
+from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.engine import Engine, NoEngine, engine_of, engine_or_none
 from swarmlet.engineapi.local_networks import (
     await_local_network,
@@ -31,7 +32,6 @@ from swarmlet.engineapi.local_networks import (
     to_swarm_network,
 )
 from swarmlet.engineapi.network_usage import networks_in_use, wait_for_former_tasks, wait_for_report
-from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import PruneConditions, filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import done, json_response

@@ -9,7 +9,7 @@ from aiohttp import web
 from swarmlet.api import networks, pb
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.engineapi.node import control_of
+from swarmlet.engineapi.daemon_interface import control_of
 from swarmlet.engineapi.params import filters_of, flag, json_of, object_version
 from swarmlet.engineapi.responses import done, json_response, listing
 

@@ -18,7 +18,7 @@ from swarmlet.util.task_set import cancel
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from swarmlet.engineapi.node import Node
+    from swarmlet.engineapi.daemon_interface import Node
 
 HEAD_BYTES_MAX: Final = 1 << 20
 """For a request's first line and for each header, as in Docker: dockerode repeats a whole spec there."""

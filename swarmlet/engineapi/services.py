@@ -12,8 +12,8 @@ from swarmlet.api.defaults import with_defaults
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.control.frontend import pin_image
+from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.images import pins_itself, registry_auth
-from swarmlet.engineapi.node import control_of, node_of
 from swarmlet.engineapi.params import filters_of, message_of, object_version, strict_flag
 from swarmlet.engineapi.preserve_fields import preserve_fields
 from swarmlet.engineapi.responses import adapt_task_spec, done, json_response, listing

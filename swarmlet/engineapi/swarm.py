@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.engineapi.node import control_of, node_of
+from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.params import flag, json_of, object_version, strict_flag
 from swarmlet.engineapi.preserve_fields import keep_unknown
 from swarmlet.engineapi.responses import done, json_response

@@ -13,8 +13,8 @@ from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.interface import CallOptions
+from swarmlet.engineapi.daemon_interface import Node, node_of
 from swarmlet.engineapi.engine import engine_or_none, newest
-from swarmlet.engineapi.node import Node, node_of
 from swarmlet.engineapi.responses import for_docker, json_response
 from swarmlet.engineapi.versions import OLDEST, version_of
 from swarmlet.runtime.docker.api.connection import written

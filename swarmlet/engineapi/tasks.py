@@ -21,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.docker_json import to_docker
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.engineapi.node import control_of, node_of
+from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.params import filters_of
 from swarmlet.engineapi.responses import adapt_task_spec, json_response, listing
 

@@ -15,7 +15,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
 from swarmlet.api.ids import new_id
-from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.validation import check_response
 from swarmlet.util.task_set import cancel
 

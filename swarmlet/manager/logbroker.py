@@ -25,7 +25,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.logposition import LogPosition
 from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.control.logs import LogSubject
-from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.validation import check_log_batch
 from swarmlet.store.store import Store
 from swarmlet.store.watch import ObjectChange, WatchOverflow

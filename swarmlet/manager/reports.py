@@ -17,7 +17,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.api.ids import new_id
-from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.validation import check_network_report
 from swarmlet.store.store import Store
 from swarmlet.util.task_set import cancel

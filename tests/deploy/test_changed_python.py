@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.deploy.site import bare_site, until
+from tests.deploy.playbook_swarm import bare_site, until
 
 pytestmark = [pytest.mark.deploy, pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -15,7 +15,7 @@ import pytest
 from swarmlet.install import wheels
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import until, why_not
+from tests.deploy.playbook_swarm import until, why_not
 from tests.documentation import ROOT
 from tests.engine.engine import root_file_system
 

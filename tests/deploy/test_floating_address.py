@@ -7,8 +7,8 @@ import time
 
 import pytest
 
+from tests.deploy.playbook_swarm import until, why_not
 from tests.deploy.routed_site import NODES, SHOP, STACK, routed_site
-from tests.deploy.site import until, why_not
 from tests.documentation import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]

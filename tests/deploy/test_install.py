@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import until, why_not
+from tests.deploy.playbook_swarm import until, why_not
 from tests.deploy.wheels import build_wheel
 from tests.engine.engine import root_file_system
 

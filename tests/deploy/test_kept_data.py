@@ -8,7 +8,7 @@ import pytest
 
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import until, why_not
+from tests.deploy.playbook_swarm import until, why_not
 from tests.engine.engine import EngineMissing
 from tests.network import databases
 from tests.network.lab_projects import Uploader

@@ -18,7 +18,7 @@ import pytest
 from swarmlet.lab import router_image
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import small_machines
-from tests.deploy.site import until, why_not
+from tests.deploy.playbook_swarm import until, why_not
 from tests.documentation import ROOT
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import traefik

@@ -17,8 +17,8 @@ import pytest
 from swarmlet.lab import router_image
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
+from tests.deploy.playbook_swarm import until, why_not
 from tests.deploy.routed_site import SHOP, RoutedSite
-from tests.deploy.site import until, why_not
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing
 from tests.network import postgres, traefik

@@ -8,7 +8,7 @@ import pytest
 
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import why_not
+from tests.deploy.playbook_swarm import why_not
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from tests.deploy.playbook_swarm import until
 from tests.deploy.routed_site import IMAGE, NODES, STACK, routed_site
-from tests.deploy.site import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 

@@ -14,7 +14,7 @@ import pytest
 from swarmlet.install.wheels import Wheel
 from tests.deploy.laptop import SHARED_KERNEL, client_of
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import why_not
+from tests.deploy.playbook_swarm import why_not
 from tests.deploy.wheels import build_wheel
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import restic

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 import pytest
 
 from swarmlet import __version__
-from tests.deploy.site import AnsibleSwarm, bare_site, changes, until
+from tests.deploy.playbook_swarm import AnsibleSwarm, bare_site, changes, until
 from tests.deploy.wheels import build_wheel
 from tests.released import sources
 

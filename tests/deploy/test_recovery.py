@@ -18,7 +18,7 @@ import pytest
 from swarmlet.lab import router_image
 from tests.deploy.laptop import SHARED_KERNEL, Client, client_of
 from tests.deploy.machines import machines_in_memory
-from tests.deploy.site import until, why_not
+from tests.deploy.playbook_swarm import until, why_not
 from tests.engine.engine import EngineMissing
 from tests.network import postgres, restic, traefik
 from tests.pebble import machine_address, running_pebble

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.site import AnsibleSwarm, bare_site, changes, why_not
+from tests.deploy.playbook_swarm import AnsibleSwarm, bare_site, changes, why_not
 
 HERE = Path(__file__).parent
 FIREWALLS = {

@@ -10,7 +10,7 @@ import re
 import pytest
 import yaml
 
-from tests.deploy.site import until
+from tests.deploy.playbook_swarm import until
 from tests.deploy.test_migration import (  # noqa: F401
     HOSTS,
     IMAGE,

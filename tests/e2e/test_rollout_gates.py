@@ -18,7 +18,7 @@ import pytest
 from swarmlet.lab import cluster
 from tests.docker_recorder import DOCKER
 from tests.e2e.conftest import SLEEPER, Commands
-from tests.e2e.test_docker_client import Docker
+from tests.e2e.test_docker_on_a_swarm import Docker
 
 UPDATE = ("service", "update", "--no-resolve-image")
 STACK = """

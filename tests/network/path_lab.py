@@ -13,7 +13,7 @@ from swarmlet.lab import hosts
 from tests.e2e.conftest import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import faults
-from tests.network.test_routes import RouterLab
+from tests.network.test_traefik_routes import RouterLab
 
 NODES = ("manager1", "worker1", "worker2")
 AFFECTED, OTHERS = NODES[2], NODES[:2]

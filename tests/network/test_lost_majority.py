@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.mesh_clients import asking
-from tests.network.test_routes import SHOP, running_site
+from tests.network.test_traefik_routes import SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.certificates import a_leaf, an_authority
 from tests.knot import needs_knot, running_knot
-from tests.network.test_routes import WAIT_SECONDS, running_site
+from tests.network.test_traefik_routes import WAIT_SECONDS, running_site
 from tests.pebble import Response, machine_address, needs_pebble, running_pebble
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600), needs_pebble]

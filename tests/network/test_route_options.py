@@ -19,7 +19,7 @@ from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import site_server
-from tests.network.test_routes import NODES, running_site
+from tests.network.test_traefik_routes import NODES, running_site
 from tests.pebble import needs_pebble, running_pebble
 from tests.released import sources
 

@@ -17,7 +17,7 @@ from tests.browser import chromium
 from tests.browser.conftest import visiting
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import echo_server, traefik
-from tests.network.test_routes import NODES, SHOP, running_site
+from tests.network.test_traefik_routes import NODES, SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

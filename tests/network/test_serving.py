@@ -12,7 +12,7 @@ from benchmarks.mesh_clients import asking
 from tests.browser import chromium
 from tests.browser.conftest import visiting
 from tests.e2e.hostdaemons import restart_daemon
-from tests.network.test_routes import SHOP, running_site
+from tests.network.test_traefik_routes import SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 

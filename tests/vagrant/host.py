@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.deploy.site import until
+from tests.deploy.playbook_swarm import until
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ("vagrant", "libvirtd", "virsh", "dnsmasq", "qemu-system-x86_64", "qemu-img", "busybox", "curl")

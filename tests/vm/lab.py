@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.deploy import site
-from tests.deploy.site import AnsibleSwarm
+from tests.deploy import playbook_swarm
+from tests.deploy.playbook_swarm import AnsibleSwarm
 from tests.deploy.wheels import pack_requirements
 from tests.vm import uml
 from tests.vm.machines import VirtualMachines
@@ -23,7 +23,7 @@ NODES = ("node1", "node2", "node3")
 
 def why_not() -> str | None:
     """Why there can be no such machines here; None when there can."""
-    return uml.why_not() or site.why_not("debootstrap", "ssh")
+    return uml.why_not() or playbook_swarm.why_not("debootstrap", "ssh")
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.site import until
+from tests.deploy.playbook_swarm import until
 from tests.deploy.wheels import build_wheel, pack_requirements
 from tests.engine.engine import root_file_system
 from tests.vm import disk_image

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.deploy.site import AnsibleSwarm, changes, until
+from tests.deploy.playbook_swarm import AnsibleSwarm, changes, until
 from tests.vm.lab import NODES, bare_machines, why_not
 from tests.vm.machines import VirtualMachines
 

@@ -41,7 +41,7 @@ from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
 from swarmlet.manager.dispatcher.metrics import TaskMetrics
 from swarmlet.manager.dispatcher.session import MessageSink, Session, begun
-from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
 from swarmlet.manager.usage import INTERVAL_MAX, UsageCache, interval_of
 from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, heartbeat_period_seconds

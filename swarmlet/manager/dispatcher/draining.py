@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.sessions import Sessions
+from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.store.store import Store
 
 NODE_SECONDS = 10.0

@@ -64,7 +64,7 @@ class Source(SurroundingsSource, Protocol):
 
 
 class Registry(Protocol):
-    """Implemented by `sessions.Sessions`."""
+    """Implemented by `session_registry.Sessions`."""
 
     def call(self, session: Session) -> None: ...
 

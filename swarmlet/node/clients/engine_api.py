@@ -15,7 +15,7 @@ from swarmlet.node.sockets.listeners import Listeners
 from swarmlet.transport.addresses import split_address
 
 if TYPE_CHECKING:
-    from swarmlet.engineapi.node import Node
+    from swarmlet.engineapi.daemon_interface import Node
 
 DOCKER_TLS_PORT: Final = 2376
 """The port that clients use by default."""

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import SigningKey, root_digest
-from tests.unit.ca.roots import NOW, ecdsa, pem_of, root_of, rsa_key
+from tests.unit.ca.external_roots import NOW, ecdsa, pem_of, root_of, rsa_key
 
 KEY = ecdsa()
 KEY_PEM = pem_of(KEY)

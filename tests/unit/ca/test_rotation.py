@@ -22,8 +22,8 @@ from swarmlet.ca.root import MANAGER_NAME, RootCA, SigningKey, split_certificate
 from swarmlet.transport.bootstrap import BootstrapServer, join
 from swarmlet.transport.grpc_credentials import channel
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, WORKER
+from tests.unit.ca.external_roots import ecdsa, pem_of, root_of, rsa_key
 from tests.unit.ca.mtls_server import RENEW, call, serving
-from tests.unit.ca.roots import ecdsa, pem_of, root_of, rsa_key
 
 NOW = datetime.now(UTC)
 OLD = RootCA.create(NOW)

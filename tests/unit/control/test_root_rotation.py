@@ -16,7 +16,7 @@ from swarmlet.ca.tokens import parse
 from swarmlet.control.bootstrap import write_initial_cluster
 from swarmlet.control.certificates import CertificateAuthority
 from tests.builders import NOW
-from tests.unit.ca.roots import ecdsa, pem_of, public_key_bytes, root_of
+from tests.unit.ca.external_roots import ecdsa, pem_of, public_key_bytes, root_of
 from tests.unit.control.fakes import Desk, make_desk
 
 KEY = ecdsa()

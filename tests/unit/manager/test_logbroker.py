@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.control.logs import LogSubject
 from swarmlet.manager import logbroker
-from swarmlet.manager.dispatcher import sessions
+from swarmlet.manager.dispatcher import session_registry
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.store.store import Store
@@ -145,7 +145,7 @@ async def test_a_node_that_loses_only_its_connection_for_logs_is_read_to_the_end
 
 
 async def test_a_node_that_leaves_in_between_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "RETURN_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(session_registry, "RETURN_TIMEOUT_SECONDS", 0.05)
     node = a_node()
     service = a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))

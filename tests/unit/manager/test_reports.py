@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.manager import reports
-from swarmlet.manager.dispatcher import sessions
+from swarmlet.manager.dispatcher import session_registry
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.validation import NETWORK_REPORT_BYTES_MAX
 from swarmlet.manager.reports import ReportCollector
@@ -93,7 +93,7 @@ async def test_a_node_that_loses_its_session_for_a_moment_is_asked_again() -> No
 
 
 async def test_a_node_that_goes_is_not_waited_for_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "RETURN_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(session_registry, "RETURN_TIMEOUT_SECONDS", 0.05)
     node = a_node("a")
     async with leading(store := make_store(node)) as dispatcher:
         agent = await FakeAgent(dispatcher, node.id).connect()

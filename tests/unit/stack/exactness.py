@@ -31,7 +31,7 @@ from swarmlet.compose.validation import validate
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.stack.preview import NEW_VERSION, PreviewedChange
 from tests.builders import GIB, a_config, a_network, a_node, a_secret
-from tests.unit.stack.edits import edit
+from tests.unit.stack.random_edits import edit
 from tests.unit.stack.swarm import Swarm
 
 EDITS_PER_SEED = 4

@@ -28,7 +28,7 @@ from tests.unit.ca.bootstrapped import CLUSTER
 from tests.unit.ca.builders import CLUSTER_ID
 from tests.unit.manager.dispatcher import wire
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, leading
-from tests.unit.manager.dispatcher.streams import NODE, an_agent, serving
+from tests.unit.manager.dispatcher.session_ports import NODE, an_agent, serving
 
 GRPC, STREAM = pb.SESSION_TRANSPORT_GRPC, pb.SESSION_TRANSPORT_STREAM
 OTHERS = [a_node(f"other{number}", id=f"other{number}") for number in range(99)]

@@ -38,7 +38,14 @@ from tests.unit.manager.dispatcher.fakes import (
     leading,
     stored,
 )
-from tests.unit.manager.dispatcher.streams import LEADER_ADDRESS, NODE, a_link, an_agent, answer_to, serving
+from tests.unit.manager.dispatcher.session_ports import (
+    LEADER_ADDRESS,
+    NODE,
+    a_link,
+    an_agent,
+    answer_to,
+    serving,
+)
 
 
 class _Wire(asyncio.Transport):

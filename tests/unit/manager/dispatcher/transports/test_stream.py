@@ -24,7 +24,7 @@ from tests.simulated import SimulatedRuntime
 from tests.unit.ca.bootstrapped import CLUSTER
 from tests.unit.ca.builders import CLUSTER_ID
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, leading, stored
-from tests.unit.manager.dispatcher.streams import NODE, a_link, an_agent, answer_to, serving
+from tests.unit.manager.dispatcher.session_ports import NODE, a_link, an_agent, answer_to, serving
 from tests.unit.manager.dispatcher.wire import serving as serving_grpc
 
 

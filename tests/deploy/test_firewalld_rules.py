@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.deploy.site import ANSIBLE, why_not
+from tests.deploy.playbook_swarm import ANSIBLE, why_not
 from tests.network.namespace_hosts import Client, Host, segment
 
 ROLE = ANSIBLE / "roles" / "swarmlet"

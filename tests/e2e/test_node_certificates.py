@@ -29,7 +29,7 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator, Outcome
 from swarmlet.transport.grpc_credentials import channel
 from tests.e2e.conftest import Commands, Daemons, running_lab
-from tests.unit.ca.roots import ecdsa, pem_of, root_of, rsa_key
+from tests.unit.ca.external_roots import ecdsa, pem_of, root_of, rsa_key
 
 # Every command is a process of its own, which takes seconds on a busy machine.
 pytestmark = pytest.mark.timeout(400)

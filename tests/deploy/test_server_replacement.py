@@ -6,8 +6,8 @@ The tests run in order.
 import pytest
 
 from tests.deploy.laptop import SHARED_KERNEL
+from tests.deploy.playbook_swarm import until
 from tests.deploy.routed_site import IMAGE, NODES, routed_site
-from tests.deploy.site import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 

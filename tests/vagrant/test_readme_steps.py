@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.deploy.site import until, why_not
+from tests.deploy.playbook_swarm import until, why_not
 from tests.engine.engine import root_file_system
 from tests.vagrant.host import PROGRAMS, ROOT, Host, libvirt_host
 
