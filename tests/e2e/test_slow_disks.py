@@ -17,7 +17,8 @@ pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("strace"), reason="delaying syncs needs root and strace"
 )
 
-RELEASE = "216062fb"
+WITHOUT_ELECTION_TIMEOUT = "216062fb"
+"""0.4, whose election timeout cannot be set."""
 
 
 def form_swarm(daemons: Daemons, *init_flags: str, first_build: Path | None = None) -> list[Commands]:
@@ -65,8 +66,8 @@ def test_the_leader_stays_and_has_a_successor(daemons: Daemons, seconds: float) 
 
 
 @pytest.mark.slow
-def test_a_manager_of_the_last_release_takes_part(daemons: Daemons, tmp_path: Path) -> None:
-    sources.extract(RELEASE, tmp_path / "old", "swarmlet")
+def test_a_manager_of_0_4_takes_part(daemons: Daemons, tmp_path: Path) -> None:
+    sources.extract(WITHOUT_ELECTION_TIMEOUT, tmp_path / "old", "swarmlet")
     # The old one creates the swarm, because it cannot join one that has a higher feature level.
     _, second, third = form_swarm(daemons, first_build=tmp_path / "old")
     daemons.stop("manager1")

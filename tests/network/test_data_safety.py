@@ -17,7 +17,6 @@ from tests.released import sources
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(900)]
 
-RELEASE = "216062fb"
 NEW_WORKER, OLD_WORKER = "worker1", "worker2"
 NODES = ("manager1", NEW_WORKER, OLD_WORKER)
 STACK = f"""
@@ -67,7 +66,7 @@ def ledger(lab, tmp_path_factory):
     As long as it is there, one worker runs the last release.
     """
     old = tmp_path_factory.mktemp("release") / "old"
-    sources.extract(RELEASE, old, "swarmlet")
+    sources.extract(sources.LAST_RELEASE, old, "swarmlet")
     sources.restart_daemon(lab, OLD_WORKER, old)
     wait_for_daemon(lab, OLD_WORKER)
     lab.swarmlet("volume", "claim", "ledger_data", NEW_WORKER)

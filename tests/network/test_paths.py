@@ -120,7 +120,7 @@ def assert_waits_for_its_killed_host(lab, home):
     assert [node for node in NODES if lab.lab("exec", node, "--", "ls", PATH).strip()] == [home]
 
 
-def test_a_project_of_the_last_release_is_held_on_the_node_where_it_runs(old_lab, tmp_path):
+def test_a_project_of_0_4_is_held_on_the_node_where_it_runs(old_lab, tmp_path):
     lab, folder = old_lab, tmp_path / "shop"
     write(folder, {"compose.yaml": DATABASE})
     prepare_paths(lab)

@@ -28,8 +28,8 @@ from tests.released import sources
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
 
-PREVIOUS = os.environ.get("UPGRADE_FROM", "753d5de")
-"""A commit of this checkout: the last release."""
+PREVIOUS = os.environ.get("UPGRADE_FROM", sources.LAST_RELEASE)
+"""A commit of this checkout."""
 IMAGE = "upgrade-test:1"
 SERVER = ("busybox", "httpd", "-f", "-p", "80", "-h", "/etc")
 REQUESTS_PER_SECOND = 100.0
