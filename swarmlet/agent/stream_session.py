@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
-from swarmlet.transport.close_reason import ENDED, reason_of
+from swarmlet.transport.close_reason import SessionEnded, reason_of
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
 
@@ -58,7 +58,7 @@ class StreamSession(Connection):
             if message.HasField("session"):
                 self._learn(message.session)
             yield message
-        if self._error.message != ENDED:
+        if not isinstance(self._error, SessionEnded):
             raise self._error
 
     # ---- asyncio.Protocol

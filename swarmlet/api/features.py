@@ -34,7 +34,7 @@ node's description says which level its version knows.
 5: project folders that keep what tasks write; backups of databases, and their rehearsals.
 6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
    what tasks save.
-7: disruption budgets.
+7: disruption budgets; causes beside the texts of errors.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -65,6 +65,8 @@ SAVED_FILES_LEVEL = 6
 COMPOSE_IMPORT_LEVEL = 6
 REBALANCE_RESULTS_LEVEL = 7
 """Leaders of this level store how a rebalance has ended, so a command can wait for that."""
+CAUSES_LEVEL = 7
+"""Leaders of this level store a cause beside an error's text. An older one would change only the text."""
 DATA_FOLDERS_LEVEL = 7
 """Nodes of this level keep an image's files out of a project's data folders, and join nested ones.
 

@@ -17,3 +17,8 @@ ROLLED_BACK = (
 
 CANNOT_ROLL_BACK = "It cannot be rolled back"
 """In the message of a paused update. Released commands look for these words: do not change them."""
+
+
+def cannot_roll_back(status: pb.UpdateStatus) -> bool:
+    """Whether a paused update's automatic rollback was refused. Releases up to 0.5 only say it in words."""
+    return status.cannot_roll_back or "It cannot be rolled back" in status.message

@@ -9,9 +9,6 @@ from swarmlet.api import pb
 
 EXPIRES_SOON = timedelta(days=14)
 """Or a sixth of the lifetime, if that is less: renewals begin with a third."""
-NO_ADDRESS = "has no address in DNS"
-"""Follows the name in the error of its certificate."""
-NO_PROVIDER = 'a wildcard needs the DNS challenge: set a provider with "swarmlet swarm update --acme-dns"'
 
 
 class CertificateState(NamedTuple):
@@ -48,6 +45,14 @@ def state_of(certificate: pb.Certificate | None, now: datetime) -> CertificateSt
 def expiring_from(issued: pb.IssuedCertificate) -> datetime:
     not_before, not_after = issued.not_before.ToDatetime(UTC), issued.not_after.ToDatetime(UTC)
     return not_after - min(EXPIRES_SOON, (not_after - not_before) / 6)
+
+
+def lacks_dns(certificate: pb.Certificate) -> bool:
+    """Whether nothing is ordered because the name has no address, or the wildcard no DNS provider."""
+    text = certificate.unreachable
+    # Releases up to 0.5 only say it in these words.
+    is_said = text.endswith("has no address in DNS") or text.startswith("a wildcard needs the DNS challenge")
+    return bool(text) and (certificate.lacks_dns or is_said)
 
 
 def error_of(certificate: pb.Certificate) -> str:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.enum_names import word_of
+from swarmlet.api.taskcause import has_cause
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.filters import Wanted, has_labels, has_prefix
 from swarmlet.rules.routes.certificates import served_content
@@ -82,7 +83,7 @@ def events_of(change: ObjectChange) -> Iterator[pb.Event]:
             if action == "die":
                 if status.HasField("container_status"):
                     event.attributes["exitCode"] = str(status.container_status.exit_code)
-                if status.err not in ("", taskstate.MISPLACED):
+                if status.err and not has_cause(status, pb.TASK_CAUSE_KIND_MISPLACED):
                     event.attributes["error"] = status.err
             yield event
         return

@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.taskcause import cause_of
 from swarmlet.api.taskstate import in_state_since, is_periodic_run, is_server
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.deployed import SOURCE_LABEL
@@ -21,7 +22,7 @@ from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
 from swarmlet.rules.convergence.slot_tasks import is_done
 from swarmlet.rules.copies import describe_copies
-from swarmlet.rules.departure import is_silent
+from swarmlet.rules.departure import down_cause, is_silent
 from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
@@ -53,6 +54,7 @@ def node_row(node: pb.Node) -> Row:
         "brokenPaths": [
             {"node": path.node_id, "encrypted": path.encrypted} for path in described.broken_paths
         ],
+        "downCause": word_of(pb.DownCause, down_cause(node)),
         "isSilent": is_silent(node),
         "since": seconds(node.status.silent_since) or seconds(node.updated_at),
         "gaps": [
@@ -208,6 +210,7 @@ def task_row(task: pb.Task) -> Row:
         "error": status.err,
         "message": status.message if status.err else "",
         "waitsFor": "" if task.node_id else status.pending_reason,
+        "inactiveNode": "" if task.node_id else cause_of(status).inactive_node,
         "waitReason": status.wait_reason,
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,

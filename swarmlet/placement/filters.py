@@ -75,6 +75,11 @@ def _ready(task: pb.Task) -> Check:
     return check
 
 
+def is_inactive_for(task: pb.Task, account: NodeInfo) -> bool:
+    """Whether the node refuses the task because it is drained or paused, and not for a fault."""
+    return any(lacking in _STANDINGS.values() for lacking in _ready(task)(account))
+
+
 def _plugins(task: pb.Task) -> Check | None:
     """Checks that the node's engine has the drivers of the task's volumes, networks and log."""
     needed = {

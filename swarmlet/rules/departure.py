@@ -18,9 +18,27 @@ CERTIFICATE_EXPIRED = (
 )
 
 
+def down_cause(node: pb.Node) -> pb.DownCause.ValueType:
+    """Returns why the node was marked Down, whichever release has stored that."""
+    if not node.status.message:
+        return pb.DOWN_CAUSE_NONE
+    return node.status.down_cause or _cause_in_released_text(node.status.message)
+
+
+def _cause_in_released_text(message: str) -> pb.DownCause.ValueType:
+    """Reads the texts of releases up to 0.5, which store no cause. These are their words, not today's."""
+    if message == "heartbeat failure":
+        return pb.DOWN_CAUSE_HEARTBEAT_FAILURE
+    if message == "its daemon was stopped and has not come back":
+        return pb.DOWN_CAUSE_NOT_RESTARTED
+    if message.startswith("its certificate has expired, so the managers refuse it"):
+        return pb.DOWN_CAUSE_CERTIFICATE_EXPIRED
+    return pb.DOWN_CAUSE_NOT_READY
+
+
 def is_silent(node: pb.Node) -> bool:
     """Whether a node is Down for lack of heartbeats, and not for a reason that its daemon has reported."""
-    return node.status.message in ("", HEARTBEAT_FAILURE, NOT_RESTARTED, CERTIFICATE_EXPIRED)
+    return down_cause(node) != pb.DOWN_CAUSE_NOT_READY
 
 
 def describe_gap(duration_ns: int) -> str:

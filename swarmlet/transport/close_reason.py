@@ -5,17 +5,25 @@ from __future__ import annotations
 import grpc
 
 from swarmlet.api import pb
-from swarmlet.api.errors import NotLeader, SwarmletError, from_code
-
-ENDED = "the manager ended the session"
-"""What managers say, as an error too, when nothing went wrong. Agents compare it: do not change it."""
+from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, from_code
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
+_ENDED = "the manager ended the session"
+"""Releases up to 0.5 know an orderly end only by these words: do not change them."""
+
+
+class SessionEnded(Unavailable):
+    """The manager has ended the session, and nothing went wrong."""
+
+    def __init__(self, message: str = _ENDED) -> None:
+        super().__init__(message)
 
 
 def encode_close_reason(reason: SwarmletError) -> bytes:
     """Serializes the reason for a session's end as a ManagerMessage."""
-    end = pb.SessionEnd(code=reason.code.value[0], message=reason.message)
+    end = pb.SessionEnd(
+        code=reason.code.value[0], message=reason.message, is_orderly=isinstance(reason, SessionEnded)
+    )
     if isinstance(reason, NotLeader):
         end.leader_address = reason.leader_address
     return pb.ManagerMessage(end=end).SerializeToString()
@@ -24,4 +32,6 @@ def encode_close_reason(reason: SwarmletError) -> bytes:
 def reason_of(end: pb.SessionEnd) -> SwarmletError:
     if end.HasField("leader_address"):
         return NotLeader(end.leader_address)
+    if end.is_orderly or end.message == _ENDED:
+        return SessionEnded(end.message)
     return from_code(_CODES.get(end.code, grpc.StatusCode.UNKNOWN), end.message)

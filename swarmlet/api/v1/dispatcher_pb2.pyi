@@ -1167,6 +1167,7 @@ class SessionEnd(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
+    IS_ORDERLY_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """gRPC's."""
     message: _builtins.str
@@ -1174,6 +1175,8 @@ class SessionEnd(_message.Message):
     """Of a manager that does not lead: where the leader serves agents; empty while there is none."""
     transport: Global___SessionTransport.ValueType
     """Instead of an error: the agent is to begin again at this manager, with this transport."""
+    is_orderly: _builtins.bool
+    """Nothing went wrong, in spite of the code."""
     def __init__(
         self,
         *,
@@ -1181,10 +1184,11 @@ class SessionEnd(_message.Message):
         message: _builtins.str = ...,
         leader_address: _builtins.str | None = ...,
         transport: Global___SessionTransport.ValueType = ...,
+        is_orderly: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address", "leader_address", b"leader_address"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address", "code", b"code", "leader_address", b"leader_address", "message", b"message", "transport", b"transport"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address", "code", b"code", "is_orderly", b"is_orderly", "leader_address", b"leader_address", "message", b"message", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader_address: _TypeAlias = _typing.Literal["leader_address"]  # noqa: Y015
     _WhichOneofArgType__leader_address: _TypeAlias = _typing.Literal["_leader_address", b"_leader_address"]  # noqa: Y015

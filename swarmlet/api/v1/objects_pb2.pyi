@@ -77,6 +77,31 @@ REACHABILITY_UNREACHABLE: Reachability.ValueType  # 1
 REACHABILITY_REACHABLE: Reachability.ValueType  # 2
 Global___Reachability: _TypeAlias = Reachability  # noqa: Y015
 
+class _DownCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DownCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DownCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DOWN_CAUSE_NONE: _DownCause.ValueType  # 0
+    DOWN_CAUSE_HEARTBEAT_FAILURE: _DownCause.ValueType  # 1
+    DOWN_CAUSE_NOT_RESTARTED: _DownCause.ValueType  # 2
+    """Its daemon announced a restart, and has not come back."""
+    DOWN_CAUSE_CERTIFICATE_EXPIRED: _DownCause.ValueType  # 3
+    DOWN_CAUSE_NOT_READY: _DownCause.ValueType  # 4
+    """Its daemon has reported that it can run no tasks."""
+
+class DownCause(_DownCause, metaclass=_DownCauseEnumTypeWrapper): ...
+
+DOWN_CAUSE_NONE: DownCause.ValueType  # 0
+DOWN_CAUSE_HEARTBEAT_FAILURE: DownCause.ValueType  # 1
+DOWN_CAUSE_NOT_RESTARTED: DownCause.ValueType  # 2
+"""Its daemon announced a restart, and has not come back."""
+DOWN_CAUSE_CERTIFICATE_EXPIRED: DownCause.ValueType  # 3
+DOWN_CAUSE_NOT_READY: DownCause.ValueType  # 4
+"""Its daemon has reported that it can run no tasks."""
+Global___DownCause: _TypeAlias = DownCause  # noqa: Y015
+
 class _UpdateState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -173,6 +198,35 @@ TASK_STATE_REMOVE: TaskState.ValueType  # 800
 """Desired only: delete once stopped (a scale-down)."""
 TASK_STATE_ORPHANED: TaskState.ValueType  # 832
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
+
+class _TaskCauseKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TaskCauseKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskCauseKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TASK_CAUSE_KIND_OTHER: _TaskCauseKind.ValueType  # 0
+    TASK_CAUSE_KIND_AWAITS_DATA: _TaskCauseKind.ValueType  # 1
+    """It waits for the node that has its data."""
+    TASK_CAUSE_KIND_AWAITS_RESTORE: _TaskCauseKind.ValueType  # 2
+    """It waits until "swarm restore" has finished."""
+    TASK_CAUSE_KIND_MISPLACED: _TaskCauseKind.ValueType  # 3
+    """It was stopped because its node no longer meets its constraints."""
+    TASK_CAUSE_KIND_NEVER_ASSIGNED: _TaskCauseKind.ValueType  # 4
+    """It was stopped before a node had room for it."""
+
+class TaskCauseKind(_TaskCauseKind, metaclass=_TaskCauseKindEnumTypeWrapper): ...
+
+TASK_CAUSE_KIND_OTHER: TaskCauseKind.ValueType  # 0
+TASK_CAUSE_KIND_AWAITS_DATA: TaskCauseKind.ValueType  # 1
+"""It waits for the node that has its data."""
+TASK_CAUSE_KIND_AWAITS_RESTORE: TaskCauseKind.ValueType  # 2
+"""It waits until "swarm restore" has finished."""
+TASK_CAUSE_KIND_MISPLACED: TaskCauseKind.ValueType  # 3
+"""It was stopped because its node no longer meets its constraints."""
+TASK_CAUSE_KIND_NEVER_ASSIGNED: TaskCauseKind.ValueType  # 4
+"""It was stopped before a node had room for it."""
+Global___TaskCauseKind: _TypeAlias = TaskCauseKind  # noqa: Y015
 
 class _OneOff:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -1716,11 +1770,14 @@ class NodeStatus(_message.Message):
     GAPS_FIELD_NUMBER: _builtins.int
     REPORTS_DUE_AT_FIELD_NUMBER: _builtins.int
     RETURNED_AT_FIELD_NUMBER: _builtins.int
+    DOWN_CAUSE_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     addr: _builtins.str
     is_from_backup: _builtins.bool
     """The node is from a restored backup and has not been heard of since: its host may join as a new node."""
+    down_cause: Global___DownCause.ValueType
+    """What `message` says, for programs. Not set below feature level 7."""
     @_builtins.property
     def caller(self) -> Global___NodeCaller:
         """Present if the node has called from another address than it advertises."""
@@ -1760,10 +1817,11 @@ class NodeStatus(_message.Message):
         gaps: _abc.Iterable[Global___NodeGap] | None = ...,
         reports_due_at: _timestamp_pb2.Timestamp | None = ...,
         returned_at: _timestamp_pb2.Timestamp | None = ...,
+        down_cause: Global___DownCause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "down_since", b"down_since", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "down_since", b"down_since", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "down_cause", b"down_cause", "down_since", b"down_since", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1961,6 +2019,7 @@ class UpdateStatus(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     FAILED_IMAGE_FIELD_NUMBER: _builtins.int
     OPENED_PATHS_FIELD_NUMBER: _builtins.int
+    CANNOT_ROLL_BACK_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
@@ -1968,6 +2027,8 @@ class UpdateStatus(_message.Message):
     failure: _builtins.str
     """Of an update that was rolled back automatically: why it failed, and its image."""
     failed_image: _builtins.str
+    cannot_roll_back: _builtins.bool
+    """Of a paused update: its automatic rollback was refused. Not set below feature level 7."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1987,10 +2048,11 @@ class UpdateStatus(_message.Message):
         failure: _builtins.str = ...,
         failed_image: _builtins.str = ...,
         opened_paths: _abc.Iterable[_builtins.str] | None = ...,
+        cannot_roll_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2655,6 +2717,7 @@ class TaskStatus(_message.Message):
     CLOSED_PORTS_FIELD_NUMBER: _builtins.int
     CHECKED_AFTER_FIELD_NUMBER: _builtins.int
     WAIT_REASON_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     err: _builtins.str
@@ -2686,6 +2749,10 @@ class TaskStatus(_message.Message):
         task, which had not ended. Only compared for equality, so no clocks need to agree.
         """
 
+    @_builtins.property
+    def cause(self) -> Global___TaskCause:
+        """What the managers' `err` or `message` says, for programs. Absent below feature level 7."""
+
     def __init__(
         self,
         *,
@@ -2702,14 +2769,44 @@ class TaskStatus(_message.Message):
         closed_ports: Global___ClosedPorts | None = ...,
         checked_after: _timestamp_pb2.Timestamp | None = ...,
         wait_reason: _builtins.str = ...,
+        cause: Global___TaskCause | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskStatus: _TypeAlias = TaskStatus  # noqa: Y015
+
+@_typing.final
+class TaskCause(_message.Message):
+    """Why the managers let a task wait, or have stopped it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    INACTIVE_NODE_FIELD_NUMBER: _builtins.int
+    kind: Global___TaskCauseKind.ValueType
+    data: _builtins.str
+    """Of a task that waits for its data: the volume or path."""
+    inactive_node: _builtins.str
+    """Likewise: the hostname of the data's node, if that is drained or paused."""
+    def __init__(
+        self,
+        *,
+        kind: Global___TaskCauseKind.ValueType = ...,
+        data: _builtins.str = ...,
+        inactive_node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "inactive_node", b"inactive_node", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskCause: _TypeAlias = TaskCause  # noqa: Y015
 
 @_typing.final
 class ClosedPorts(_message.Message):
@@ -3285,6 +3382,7 @@ class CertificateFailure(_message.Message):
     DIRECTORY_URL_FIELD_NUMBER: _builtins.int
     SETTINGS_DIGEST_FIELD_NUMBER: _builtins.int
     CHECK_RESULT_FIELD_NUMBER: _builtins.int
+    OVER_DNS_FIELD_NUMBER: _builtins.int
     message: _builtins.str
     count: _builtins.int
     """In a row."""
@@ -3295,6 +3393,8 @@ class CertificateFailure(_message.Message):
     settings_digest: _builtins.str
     check_result: _builtins.str
     """Of a failed challenge: what the check of the name had found before it."""
+    over_dns: _builtins.bool
+    """The authority has rejected the DNS challenge."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -3310,10 +3410,11 @@ class CertificateFailure(_message.Message):
         directory_url: _builtins.str = ...,
         settings_digest: _builtins.str = ...,
         check_result: _builtins.str = ...,
+        over_dns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["retry_at", b"retry_at", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_result", b"check_result", "count", b"count", "directory_url", b"directory_url", "message", b"message", "rate_limited", b"rate_limited", "retry_at", b"retry_at", "settings_digest", b"settings_digest", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_result", b"check_result", "count", b"count", "directory_url", b"directory_url", "message", b"message", "over_dns", b"over_dns", "rate_limited", b"rate_limited", "retry_at", b"retry_at", "settings_digest", b"settings_digest", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3337,9 +3438,12 @@ class Certificate(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     UNUSED_SINCE_FIELD_NUMBER: _builtins.int
     CHALLENGE_RECORDS_FIELD_NUMBER: _builtins.int
+    LACKS_DNS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unreachable: _builtins.str
     """Why nothing is ordered: how the name does not reach the swarm, or that a wildcard has no DNS provider."""
+    lacks_dns: _builtins.bool
+    """With `unreachable`: the name has no address, or the wildcard no provider. Not set below feature level 7."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -3381,10 +3485,11 @@ class Certificate(_message.Message):
         unreachable: _builtins.str = ...,
         unused_since: _timestamp_pb2.Timestamp | None = ...,
         challenge_records: _abc.Iterable[Global___ChallengeRecord] | None = ...,
+        lacks_dns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "failure", b"failure", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["challenge_records", b"challenge_records", "created_at", b"created_at", "failure", b"failure", "id", b"id", "issued", b"issued", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unreachable", b"unreachable", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["challenge_records", b"challenge_records", "created_at", b"created_at", "failure", b"failure", "id", b"id", "issued", b"issued", "lacks_dns", b"lacks_dns", "order", b"order", "renew_at", b"renew_at", "spec", b"spec", "unreachable", b"unreachable", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

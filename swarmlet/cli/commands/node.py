@@ -82,7 +82,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     if template or quiet:
         return
     from swarmlet.rules.copies import REMEDY, describe_copies
-    from swarmlet.rules.departure import HEARTBEAT_FAILURE, describe_departure
+    from swarmlet.rules.departure import describe_departure, down_cause
 
     for found in nodes:
         for copy in describe_copies(found):
@@ -93,7 +93,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
             fault = f"the engine's disk is {disk.fault} ({disk.write_error})"
             echo(f"{found.description.hostname} gets no new tasks: {fault}", err=True)
         # "Down" already says that the heartbeats have failed.
-        if found.status.message not in ("", HEARTBEAT_FAILURE):
+        if down_cause(found) not in (pb.DOWN_CAUSE_NONE, pb.DOWN_CAUSE_HEARTBEAT_FAILURE):
             state = pretty_word(word_of(pb.NodeState, found.status.state))
             echo(f"{found.description.hostname} is {state}: {found.status.message}", err=True)
         elif departure := describe_departure(found):

@@ -69,6 +69,7 @@ class Attempt:
         try:
             return self._start_relay()
         except DialFailed as failure:
+            # A release without `system dial-stdio` has no other way to say so.
             if "unknown command" in str(failure) and self.host.url not in self._without_relay:
                 self._without_relay.add(self.host.url)
                 return self.connect()

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import click
 
 from swarmlet.api import pb
-from swarmlet.ca.certificate_state import NO_ADDRESS, NO_PROVIDER, state_of
+from swarmlet.ca.certificate_state import lacks_dns, state_of
 from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.rules.routes.spec import route_name
@@ -30,7 +30,7 @@ def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> N
 def expects_certificate(route: pb.RouteStatus) -> bool:
     """Whether the route's first certificate may come within seconds. A new router fails the first checks."""
     state = state_of(route.certificate, datetime.now(UTC))
-    return state.word == "pending" and NO_ADDRESS not in state.error and state.error != NO_PROVIDER
+    return state.word == "pending" and not lacks_dns(route.certificate)
 
 
 def _route_problems(route: pb.RouteStatus) -> list[str]:

@@ -43,7 +43,8 @@ RUNS_MAX = 256
 NO_NODE_SECONDS = 5.0
 STOP_GRACE_PERIOD_NS = 2 * 10**9
 """Short, as nobody waits for it: a container's first process often ignores the stop signal."""
-# A shell's exit codes, and Docker's, by what both runtimes say after the program's name in quotes.
+# A shell's exit codes, by what runc says after the program's name in quotes. The engine passes on nothing
+# but these words, so Docker's client reads them too, and the process runtime repeats them.
 _EXIT_CODES = {
     r'": (executable file not found|stat .*: no such file or directory)': 127,
     r'": (permission denied|is a directory)': 126,

@@ -6,7 +6,7 @@ import hashlib
 import math
 
 from swarmlet.api import pb
-from swarmlet.manager.certificates.outside import NameCheck, OrderRejected, RateLimited
+from swarmlet.manager.certificates.outside import DnsChallengeRejected, NameCheck, OrderRejected, RateLimited
 
 UNAVAILABLE_SECONDS = (5, 600)
 """The first and the longest pause; it doubles in between."""
@@ -34,6 +34,7 @@ def failure_after(
     failure = pb.CertificateFailure(
         message=" ".join(str(error).split())[:MESSAGE_LENGTH_MAX],
         rate_limited=isinstance(error, RateLimited),
+        over_dns=isinstance(error, DnsChallengeRejected),
         directory_url=settings.directory_url,
         settings_digest=_digest(settings),
     )
@@ -48,6 +49,11 @@ def failure_after(
     failure.time.seconds = int(now)
     failure.retry_at.seconds = math.ceil(now + seconds)
     return failure
+
+
+def was_over_dns(failure: pb.CertificateFailure) -> bool:
+    """Whether the authority has rejected the DNS challenge. Releases up to 0.5 only say it in words."""
+    return failure.over_dns or failure.message.startswith("over DNS, ")
 
 
 def applies(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> bool:

@@ -22,7 +22,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
-from swarmlet.ca.certificate_state import NO_PROVIDER
+from swarmlet.api.features import CAUSES_LEVEL
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA, root_digest
 from swarmlet.ca.route_certificates import parse_certificate, sign_with_root
@@ -32,6 +32,7 @@ from swarmlet.manager.certificates.dns_provider import LexiconProvider
 from swarmlet.manager.certificates.lifecycle import CertificateLifecycle, acme_settings, source_for
 from swarmlet.manager.certificates.name_check import check_name
 from swarmlet.manager.certificates.outside import (
+    DnsChallengeRejected,
     NameCheck,
     OrderError,
     OrderLost,
@@ -58,6 +59,7 @@ DOUBT_SECONDS = 30.0
 ORDER_SECONDS = 180.0
 """After that, an order that makes no progress gives way to others, and is resumed later."""
 RENEWAL_INFO_SECONDS = (3600.0, 86400.0)
+NO_PROVIDER = 'a wildcard needs the DNS challenge: set a provider with "swarmlet swarm update --acme-dns"'
 _OVER_DNS = "over DNS, "
 """Begins the stored failure of a DNS challenge that was rejected. By that, any leader tries HTTP next."""
 _SCAN_GAP_SECONDS = 0.1
@@ -258,7 +260,12 @@ class _Issuer:
         is_promising = not check.problem or (check.may_work and waited >= DOUBT_SECONDS)
         # Behind NAT every renewal begins with doubt, which needs nobody's attention.
         problem = "" if is_promising or (check.may_work and certificate.HasField("issued")) else check.problem
-        await self._edit(certificate, lambda changed: setattr(changed, "unreachable", problem))
+
+        def note_problem(changed: pb.Certificate) -> None:
+            changed.unreachable = problem
+            changed.lacks_dns = check.lacks_dns and self._store.view.feature_level >= CAUSES_LEVEL
+
+        await self._edit(certificate, note_problem)
         if is_promising and backoff.may_order(certificate.failure, settings, check, now):
             pace.check = check
             return True
@@ -268,7 +275,7 @@ class _Issuer:
     async def _check(self, name: str, settings: pb.ACMEConfig) -> NameCheck:
         """Whether the name can pass the HTTP challenge."""
         if name.startswith("*."):
-            return NameCheck(NO_PROVIDER)
+            return NameCheck(NO_PROVIDER, lacks_dns=True)
         thumbprint = (await self._account()).thumbprint
         if settings.skip_check:
             return NameCheck()
@@ -292,7 +299,7 @@ class _Issuer:
         # A slow provider must not hold up the orders that do not need it.
         async with self._dns.lock(name, settings.dns_provider):
             dns_error, before = "", certificate.failure
-            was_rejected = backoff.applies(before, settings) and before.message.startswith(_OVER_DNS)
+            was_rejected = backoff.applies(before, settings) and backoff.was_over_dns(before)
             try:
                 if was_rejected and await self._may_pass_http(name, settings):
                     dns_error = before.message.removeprefix(_OVER_DNS)
@@ -308,7 +315,7 @@ class _Issuer:
                     await self._complete(session, certificate, order, by_dns=not dns_error)
             except OrderRejected as error:
                 if not dns_error:
-                    raise OrderRejected(f"{_OVER_DNS}{error}") from error
+                    raise DnsChallengeRejected(f"{_OVER_DNS}{error}") from error
                 raise OrderRejected(f"{dns_error}; and over HTTP, {error}") from error
 
     async def _may_pass_http(self, name: str, settings: pb.ACMEConfig) -> bool:

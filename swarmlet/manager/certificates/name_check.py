@@ -19,7 +19,6 @@ import aiohttp
 from dnslib import QTYPE, RCODE, DNSError, DNSRecord
 from yarl import URL
 
-from swarmlet.ca.certificate_state import NO_ADDRESS
 from swarmlet.manager.certificates.outside import NameCheck
 from swarmlet.transport.addresses import split_address
 
@@ -52,7 +51,7 @@ async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: 
         return NameCheck(f"cannot look up {name}: {getattr(error, 'strerror', None) or error}")
     addresses = sorted(set(found))[:ADDRESSES_MAX]
     if not addresses:
-        return NameCheck(f"{name} {NO_ADDRESS}")
+        return NameCheck(f"{name} has no address in DNS", lacks_dns=True)
     answers = await asyncio.gather(*(_probe(name, address, thumbprint) for address in addresses))
 
     def having(*wanted: _Answer) -> str:

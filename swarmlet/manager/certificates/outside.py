@@ -23,6 +23,10 @@ class OrderRejected(OrderError):
     """The authority has refused; it counts such failures."""
 
 
+class DnsChallengeRejected(OrderRejected):
+    """The authority has refused the DNS challenge; the HTTP challenge may still pass."""
+
+
 class RateLimited(OrderError):
     def __init__(self, message: str, *, seconds: float, affects_all_names: bool) -> None:
         super().__init__(message)
@@ -74,6 +78,8 @@ class NameCheck(NamedTuple):
     may_work: bool = False
     """In spite of the problem: the authority may reach what the leader cannot."""
     addresses: Sequence[str] = ()
+    lacks_dns: bool = False
+    """Whether the problem is that the name has no address, or the wildcard no DNS provider."""
 
 
 class NameServer(NamedTuple):

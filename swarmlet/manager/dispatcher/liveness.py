@@ -20,11 +20,13 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
+from swarmlet.api.features import CAUSES_LEVEL
 from swarmlet.rules.departure import (
     CERTIFICATE_EXPIRED,
     HEARTBEAT_FAILURE,
     NOT_RESTARTED,
     REPORT_DELAY,
+    down_cause,
     restart_grace_seconds,
 )
 from swarmlet.rules.heartbeats import MISSED_PERIODS
@@ -178,7 +180,9 @@ class Liveness:
         if (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
             return
         async with self._locks[node_id]:
-            await self._store.update(functools.partial(_set_down, node_id, reason, None, self._now()))
+            await self._store.update(
+                functools.partial(_set_down, node_id, pb.DOWN_CAUSE_NOT_READY, reason, None, self._now())
+            )
             self.removed(node_id)
         log.warning("node is not ready", node=node_id, hostname=node.description.hostname, reason=reason)
 
@@ -282,10 +286,11 @@ class Liveness:
                 self._deadlines[node_id] += grace_seconds - self.grace_seconds
                 return
             reason = NOT_RESTARTED if grace_seconds else HEARTBEAT_FAILURE
+            cause = pb.DOWN_CAUSE_NOT_RESTARTED if grace_seconds else pb.DOWN_CAUSE_HEARTBEAT_FAILURE
             silent_since = None if grace_seconds else self._last_heard(node_id)
             try:
                 await self._store.update(
-                    functools.partial(_set_down, node_id, reason, silent_since, self._now())
+                    functools.partial(_set_down, node_id, cause, reason, silent_since, self._now())
                 )
             except SwarmletError as error:
                 log.warning("could not store that a node is down", node=node_id, error=str(error))
@@ -348,7 +353,7 @@ def _as_ready(
     changed.status.gaps.extend([*node.status.gaps, *filter(None, [gap])][-GAPS_MAX:])
     if node.status.state == pb.NODE_STATE_DOWN:
         # A daemon or an engine that has restarted is still finding out which containers are left.
-        is_unchanged = hello.has_reported_all and node.status.message == HEARTBEAT_FAILURE
+        is_unchanged = hello.has_reported_all and down_cause(node) == pb.DOWN_CAUSE_HEARTBEAT_FAILURE
         if not is_unchanged:
             changed.status.reports_due_at.FromDatetime(now + REPORT_DELAY)
     elif node.status.HasField("reports_due_at"):
@@ -375,18 +380,25 @@ def _gap(silent_since: datetime, now: datetime) -> pb.NodeGap:
 
 
 def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
-    is_down = node.status.state == pb.NODE_STATE_DOWN and node.status.message != CERTIFICATE_EXPIRED
+    is_down = (
+        node.status.state == pb.NODE_STATE_DOWN and down_cause(node) != pb.DOWN_CAUSE_CERTIFICATE_EXPIRED
+    )
     expiry = node.description.certificate_expires_at
     return is_down and expiry.seconds > 0 and expiry.ToDatetime(UTC) < now
 
 
 def _set_expired(node_id: str, now: datetime, transaction: Transaction) -> None:
     if _is_newly_expired(transaction.get(pb.Node, node_id) or pb.Node(), now):
-        _set_down(node_id, CERTIFICATE_EXPIRED, None, now, transaction)
+        _set_down(node_id, pb.DOWN_CAUSE_CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRED, None, now, transaction)
 
 
 def _set_down(
-    node_id: str, reason: str, silent_since: datetime | None, now: datetime, transaction: Transaction
+    node_id: str,
+    cause: pb.DownCause.ValueType,
+    reason: str,
+    silent_since: datetime | None,
+    now: datetime,
+    transaction: Transaction,
 ) -> None:
     node = transaction.get(pb.Node, node_id)
     if node is None or (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
@@ -396,6 +408,8 @@ def _set_down(
             changed.status.down_since.FromDatetime(now)
         changed.status.state = pb.NODE_STATE_DOWN
         changed.status.message = reason
+        if transaction.view.feature_level >= CAUSES_LEVEL:
+            changed.status.down_cause = cause
         changed.status.ClearField("silent_since")
         if silent_since is not None:
             changed.status.silent_since.FromDatetime(silent_since)

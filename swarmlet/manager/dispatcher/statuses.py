@@ -18,6 +18,7 @@ import structlog
 
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import SwarmletError, Unavailable
+from swarmlet.api.taskcause import has_cause
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.histogram import SIZES, Histogram
@@ -175,9 +176,11 @@ def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
         # It was given up before it ended, as when its node lost power: no failure of
         # the service, so none that the scheduler should hold against the node.
         stored.state = pb.TASK_STATE_SHUTDOWN
-    has_cause = task.status.err == taskstate.MISPLACED or task.HasField("node_lost_at")
-    if has_cause and not status.err and not (task.may_return and status.state == pb.TASK_STATE_COMPLETE):
+    is_explained = has_cause(task.status, pb.TASK_CAUSE_KIND_MISPLACED) or task.HasField("node_lost_at")
+    if is_explained and not status.err and not (task.may_return and status.state == pb.TASK_STATE_COMPLETE):
         stored.err = task.status.err
+        if task.status.HasField("cause"):
+            stored.cause.CopyFrom(task.status.cause)
     return stored
 
 

@@ -19,6 +19,7 @@ from enum import Enum, auto
 from itertools import islice
 
 from swarmlet.api import pb
+from swarmlet.api.features import CAUSES_LEVEL
 from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
 from swarmlet.api.updatestate import CANNOT_ROLL_BACK
 from swarmlet.control.resources.revisions import (
@@ -406,6 +407,7 @@ def _set_status(tx: Transaction, s: PlanContext, state: pb.UpdateState.ValueType
             status.completed_at.FromDatetime(s.now)
         status.state = state
         status.message = message
+        status.cannot_roll_back = False
 
 
 @edit
@@ -426,6 +428,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         if obstacle:
             changed.update_status.state = pb.UPDATE_STATE_PAUSED
             changed.update_status.message = f"{message}. {CANNOT_ROLL_BACK}: {obstacle}"
+            changed.update_status.cannot_roll_back = tx.view.feature_level >= CAUSES_LEVEL
             return
         # A revision of its own, so that failures of the tasks that ran before it do not count.
         changed.spec_version.index = max(service.version.index, service.spec_version.index + 1)

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.taskcause import has_cause, set_cause
 from swarmlet.api.taskstate import MISPLACED, ended_at, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
@@ -82,7 +83,11 @@ def ended_by_itself(task: pb.Task) -> bool:
 def was_assigned(task: pb.Task) -> bool:
     """Whether a node had room for the task. Tasks of global services have a node's id from the beginning."""
     is_waiting = task.status.state < pb.TASK_STATE_ASSIGNED
-    return bool(task.node_id) and not is_waiting and task.status.message != NOT_ASSIGNED_MESSAGE
+    return (
+        bool(task.node_id)
+        and not is_waiting
+        and not has_cause(task.status, pb.TASK_CAUSE_KIND_NEVER_ASSIGNED)
+    )
 
 
 def mode_of(service: pb.Service) -> str:
@@ -214,11 +219,17 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
             changed.status.state = pb.TASK_STATE_SHUTDOWN
             changed.status.message = NOT_ASSIGNED_MESSAGE
             changed.status.ClearField("err")
+            set_cause(
+                changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_NEVER_ASSIGNED), tx.view.feature_level
+            )
             changed.status.timestamp.FromDatetime(now)
         elif not is_terminal(task.status.state):
             node = tx.get(pb.Node, task.node_id)
             if node is not None and _is_misplaced(task, node):
                 changed.status.err = MISPLACED
+                set_cause(
+                    changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_MISPLACED), tx.view.feature_level
+                )
 
 
 @edit

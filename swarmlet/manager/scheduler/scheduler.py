@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
+from swarmlet.api.taskcause import set_cause, storable
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.orchestrator.restart import nanoseconds
@@ -28,7 +29,7 @@ from swarmlet.manager.scheduler.predecessors import (
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
-from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline
+from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
@@ -110,8 +111,9 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     """
     yield from p.node_set.refresh(p.view)
     if (p.view.cluster() or pb.Cluster()).recovery.holds_tasks:
+        cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_RESTORE)
         for task in (task for task in waiting if not task.one_off):
-            yield from _set_pending_reason(p, task, (WAITS_FOR_RESTORE, VOLUME))
+            yield from _set_pending_reason(p, task, (WAITS_FOR_RESTORE, VOLUME), cause)
         waiting = [task for task in waiting if task.one_off]
     for group in _group_equivalent(waiting):
         others = []
@@ -223,7 +225,8 @@ def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None,
         if _will_have_capacity(p.view, task, home):
             return True
     if binding.node_id:
-        yield from _set_pending_reason(p, task, (f"{binding.waiting} ({obstacle})", VOLUME))
+        cause = _awaits_data(p, task, binding, home, binding.awaited)
+        yield from _set_pending_reason(p, task, (f"{binding.waiting} ({obstacle})", VOLUME), cause)
         return True
     if home is None or not sticky_id or home.is_ready or not task.spec.placement.sticky_volumes:
         return False
@@ -235,8 +238,16 @@ def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None,
         f"waits for {p.view.hostname(sticky_id)}, which has its volume {', '.join(volume_names(task))} "
         f"({obstacle}); after {format_duration(wait_ns)} it starts elsewhere without its data"
     )
-    yield from _set_pending_reason(p, task, (waiting, VOLUME))
+    cause = _awaits_data(p, task, binding, home, next(iter(volume_names(task)), ""))
+    yield from _set_pending_reason(p, task, (waiting, VOLUME), cause)
     return True
+
+
+def _awaits_data(p: _Pass, task: pb.Task, binding: Binding, home: NodeInfo | None, data: str) -> pb.TaskCause:
+    cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_DATA, data=data)
+    if home is not None and not binding.lacks_share(home.node) and is_inactive_for(task, home):
+        cause.inactive_node = p.view.hostname(home.node.id)
+    return cause
 
 
 def _will_have_capacity(view: Tables, task: pb.Task, home: NodeInfo) -> bool:
@@ -308,9 +319,18 @@ def _without_share(binding: Binding, who: str) -> str:
     return f"{who} has not mounted the shared file system with {', '.join(binding.shared_paths)}"
 
 
-def _set_pending_reason(p: _Pass, task: pb.Task, why: tuple[str, str]) -> Iterator[Edit]:
-    if (task.status.err, task.status.pending_reason) != why:
-        yield _explain(task, why, p.now)
+def _set_pending_reason(
+    p: _Pass, task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None = None
+) -> Iterator[Edit]:
+    cause = storable(cause, p.view.feature_level)
+    if not _is_explained(task, why, cause):
+        yield _explain(task, why, cause, p.now)
+
+
+def _is_explained(task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None) -> bool:
+    status = task.status
+    stored = status.cause if status.HasField("cause") else None
+    return (status.err, status.pending_reason) == why and stored == cause
 
 
 def _reserve(p: _Pass, reservation: Reservation, binding: Binding) -> Edit:
@@ -355,16 +375,20 @@ def _assign(
         changed.status.message = CONFIRMED_MESSAGE if reservation.task.node_id else ASSIGNED_MESSAGE
         changed.status.ClearField("err")
         changed.status.ClearField("pending_reason")
+        changed.status.ClearField("cause")
         changed.status.timestamp.FromDatetime(now)
 
 
 @edit
-def _explain(tx: Transaction, planned: pb.Task, why: tuple[str, str], now: datetime) -> None:
+def _explain(
+    tx: Transaction, planned: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None, now: datetime
+) -> None:
     task = tx.get(pb.Task, planned.id)
     if task is None or task.status.state != pb.TASK_STATE_PENDING:
         return
-    if (task.status.err, task.status.pending_reason) == why:
+    if _is_explained(task, why, cause):
         return
     with tx.edit(task) as changed:
         changed.status.err, changed.status.pending_reason = why
+        set_cause(changed.status, cause, tx.view.feature_level)
         changed.status.timestamp.FromDatetime(now)

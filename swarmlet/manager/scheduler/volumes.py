@@ -62,6 +62,8 @@ class Binding:
     """The only node for the task; empty if it may go to any."""
     waiting: str = ""
     """What the task says while that node cannot run it."""
+    awaited: str = ""
+    """The volume or path that `waiting` names."""
     absence: str = "the node was removed"
     """Why that node is not in the swarm, if it is not, and what the user can do."""
     preferred_id: str = ""
@@ -116,6 +118,7 @@ class Bindings:
             if not binding.node_id and (node_id := required_node(self._view, task, name)):
                 binding.node_id = node_id
                 binding.waiting = f"waits for {self._view.hostname(node_id)}, which has its volume {name}"
+                binding.awaited = name
         if (folders or binding.is_new) and not binding.preferred_id:
             binding.preferred_id = self._preferred_node(task, folders)
         binding.folders = folders
@@ -183,6 +186,7 @@ class Bindings:
         binding.key = key
         binding.node_id = node_id
         binding.waiting = f"waits for {hostname}, which has its {describe_claimed(key.name)}"
+        binding.awaited = key.name
         if node_id == expected_node_id(hostname):
             binding.absence = "it has not joined yet"
         elif self._view.nodes.get(node_id) is None:

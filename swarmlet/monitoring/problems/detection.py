@@ -8,7 +8,6 @@ problem. `folding` puts the problems that a node's fault explains into that node
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -17,7 +16,6 @@ from typing import Final
 
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.copies import REMEDY
-from swarmlet.rules.departure import HEARTBEAT_FAILURE, NOT_RESTARTED
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
@@ -52,8 +50,6 @@ _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove
 FAILED: Final = frozenset({"failed", "rejected"})
 _TO_GO: Final = frozenset({"shutdown", "remove", "failed", "rejected", "orphaned"})
 """As a desired state: the task is not wanted any more."""
-_INACTIVE_NODE: Final = re.compile(r"waits for (\S+), which has its .* \(the node is (?:drained|paused)\)")
-"""What the scheduler says of a task whose data is on a node that takes no tasks."""
 
 
 REPLACE_ADVICE: Final = (
@@ -192,8 +188,8 @@ def health_of(
         if "node" not in task:
             health.unplaced += should_run
             health.waits_for_data |= should_run and task.get("waitsFor") == "volume"
-            if should_run and (awaited := _INACTIVE_NODE.match(task.get("error", ""))):
-                health.inactive_nodes.add(awaited[1])
+            if should_run and "inactiveNode" in task:
+                health.inactive_nodes.add(task["inactiveNode"])
         elif task["created"] >= service["update"]["started"]:
             health.placed_since_update = True
         if state == "running" and not should_run:
@@ -401,9 +397,9 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
     is_down = node["state"] == "down"
     title = f"Node {node['name']} is {'down' if is_down else 'not responding'}"
     reason, advice = node["message"], "Correct that on the host."
-    if reason in ("", HEARTBEAT_FAILURE):
+    if node["downCause"] in ("none", "heartbeat-failure"):
         reason = "Its daemon does not respond: the host, its network or the daemon is down."
-    if node["message"] in ("", HEARTBEAT_FAILURE, NOT_RESTARTED):
+    if node["downCause"] in ("none", "heartbeat-failure", "not-restarted"):
         advice = 'Start the host, or check its network and "systemctl status swarmlet" there.'
     return Problem(
         CRITICAL if is_down else WARNING,

@@ -25,7 +25,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
-from swarmlet.api.updatestate import CANNOT_ROLL_BACK, PAUSED, ROLLED_BACK
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, cannot_roll_back
 from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.rules.convergence.slot_tasks import (
@@ -319,7 +319,10 @@ class Convergence:
             )
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
-        """What failed, and why. Managers say it; those of the first release say the task's id instead."""
+        """Words what failed, and why: the managers' message, with the service's name in front once.
+
+        Those of the first release say no more than the task's id, so the task's error is shown instead.
+        """
         if status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: ")):
             return status.message
         failed = next((self._tasks[word] for word in status.message.split() if word in self._tasks), None)
@@ -331,8 +334,7 @@ class Convergence:
         if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
             left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
             return f"{left}. Deploy again, or run `swarmlet service update {self.name}`, to try again"
-        is_stuck = CANNOT_ROLL_BACK in service.update_status.message
-        if is_stuck or not service.HasField("previous_spec"):
+        if cannot_roll_back(service.update_status) or not service.HasField("previous_spec"):
             return f"The update is paused: see `swarmlet service ps {self.name}`"
         return f"The update is paused: go back with `swarmlet service rollback {self.name}`"
 

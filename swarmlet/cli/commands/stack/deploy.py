@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +12,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.api.taskcause import cause_of
 from swarmlet.cli import attention
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
@@ -37,7 +37,6 @@ from swarmlet.stack.rollback import plan_rollback
 from swarmlet.stack.state import State, read_state
 
 RESOLUTIONS = ("always", "changed", "never")
-_AWAITED = re.compile(r"has its (?:volume|path) ([\w./-]+)")
 _LAST_LINES, _LOGS_SECONDS = 10, 5
 
 
@@ -124,7 +123,7 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
     version = next((s.spec_version.index for s in state.services.values() if s.id == service_id), 0)
     with suppress(CliError):
         tasks = client.find(pb.Task, pb.Filter(key="service", values=[service_id]))
-        awaited = sorted({name for task in tasks for name in _AWAITED.findall(task.status.err)})
+        awaited = sorted({name for task in tasks if (name := cause_of(task.status).data)})
         if awaited:
             yield (
                 "If the data's node is down or drained, bring it back and run the command again, "

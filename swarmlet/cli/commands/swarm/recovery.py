@@ -17,7 +17,8 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.wire import SCHEDULES_PAUSED, WAITS_FOR_RESTORE
+from swarmlet.api.taskcause import has_cause
+from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
@@ -256,15 +257,22 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
         reasons = [
             f"service {name}: {(task and task.status.err) or 'it is starting'}" for name, _, task in stalled
         ]
+        held = {
+            name
+            for name, _, task in stalled
+            if task and has_cause(task.status, pb.TASK_CAUSE_KIND_AWAITS_RESTORE)
+        }
         lack_volumes = all(
-            task is not None
-            and task.status.err != WAITS_FOR_RESTORE
-            and lost.intersection(claimable_names(task))
+            task is not None and name not in held and lost.intersection(claimable_names(task))
             for name, _, task in stalled
             if name not in cannot_start
         )
         if lack_volumes or time.monotonic() > deadline:
             return reasons
-        warn(reason for reason in reasons if reason not in shown and WAITS_FOR_RESTORE not in reason)
+        warn(
+            reason
+            for each, reason in zip(stalled, reasons, strict=True)
+            if reason not in shown and each.name not in held
+        )
         shown.update(reasons)
         time.sleep(_POLL_SECONDS)

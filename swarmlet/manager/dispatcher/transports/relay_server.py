@@ -14,12 +14,12 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument, SwarmletError, Unavailable
+from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.manager.dispatcher.transports.relay import BEAT_SECONDS, SILENT_BEATS, TAILS_KEPT
 from swarmlet.transport.authorization import Peer
-from swarmlet.transport.close_reason import ENDED, encode_close_reason
+from swarmlet.transport.close_reason import SessionEnded, encode_close_reason
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
 
@@ -329,6 +329,6 @@ class _Relayed:
     def _send_close_reason(self, error: Exception | None) -> None:
         if not self._link.is_open:
             return
-        reason = error if isinstance(error, SwarmletError) else Unavailable(ENDED)
+        reason = error if isinstance(error, SwarmletError) else SessionEnded()
         self._link.notify(self._number, None, encode_close_reason(reason), is_end=True)
         self._link.forget(self._number)

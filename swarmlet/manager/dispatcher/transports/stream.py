@@ -20,7 +20,7 @@ from swarmlet.manager.dispatcher.transports.buffered_writer import MessageConnec
 from swarmlet.manager.dispatcher.transports.relay import Relay, RelayedSession
 from swarmlet.manager.dispatcher.validation import FIRST_MESSAGES
 from swarmlet.transport.authorization import Peer
-from swarmlet.transport.close_reason import ENDED, encode_close_reason
+from swarmlet.transport.close_reason import SessionEnded, encode_close_reason
 from swarmlet.transport.framing import Frames
 from swarmlet.util.task_set import cancel
 
@@ -139,7 +139,7 @@ class _Stream(MessageConnection):
 
     async def _serve(self) -> None:
         """Serves one session after the other, if the agent keeps the connection until this manager leads."""
-        reason: SwarmletError = Unavailable(ENDED)
+        reason: SwarmletError = SessionEnded()
         try:
             while True:
                 first = await self._first

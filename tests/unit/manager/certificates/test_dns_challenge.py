@@ -2,7 +2,7 @@
 
 import asyncio
 
-from swarmlet.ca.certificate_state import NO_PROVIDER
+from swarmlet.manager.certificates.issuer import NO_PROVIDER
 from swarmlet.manager.certificates.outside import NameCheck
 from tests.unit.manager.certificates.test_issuer import BLOG, DAY, HOUR, SHOP, virtually, with_new_leaders
 
@@ -56,6 +56,7 @@ async def test_wildcard_without_a_provider_says_so_and_holds_up_no_name(leader, 
     await leader.valid(SHOP)
 
     assert str(leader.state(WILDCARD)) == f"pending: {NO_PROVIDER}"
+    assert leader.certificate(WILDCARD).lacks_dns
     assert ordered(authority) == [(SHOP, False)]
     await use_dns(leader)
     await leader.valid(WILDCARD, seconds=ORDER)

@@ -434,6 +434,7 @@ def test_a_rollback_to_what_was_removed_is_a_pause() -> None:
         assert cluster.service().update_status.message == (
             f"web.1: failed without a reason. It cannot be rolled back: secret {secret.id} was removed"
         )
+        assert cluster.service().update_status.cannot_roll_back
 
 
 def test_a_new_update_takes_over_at_once() -> None:

@@ -1,0 +1,46 @@
+"""Why the managers let a task wait or have stopped it, as data, so that no decision depends on a wording."""
+
+from __future__ import annotations
+
+import re
+
+from swarmlet.api import pb
+from swarmlet.api.features import CAUSES_LEVEL
+
+
+def cause_of(status: pb.TaskStatus) -> pb.TaskCause:
+    """Returns the cause of a task's status, whichever release has stored it."""
+    return status.cause if status.HasField("cause") else _cause_in_released_texts(status)
+
+
+def has_cause(status: pb.TaskStatus, kind: pb.TaskCauseKind.ValueType) -> bool:
+    return cause_of(status).kind == kind
+
+
+def storable(cause: pb.TaskCause | None, level: int) -> pb.TaskCause | None:
+    """Returns the cause if a swarm of this feature level stores causes; else None."""
+    return cause if level >= CAUSES_LEVEL else None
+
+
+def set_cause(status: pb.TaskStatus, cause: pb.TaskCause | None, level: int) -> None:
+    """Replaces the cause of a status in a swarm of this feature level."""
+    status.ClearField("cause")
+    if (stored := storable(cause, level)) is not None:
+        status.cause.CopyFrom(stored)
+
+
+def _cause_in_released_texts(status: pb.TaskStatus) -> pb.TaskCause:
+    """Reads the texts of releases up to 0.5, which store no cause. These are their words, not today's."""
+    if status.message == "shut down before it was assigned to a node":
+        return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_NEVER_ASSIGNED)
+    if not status.err:
+        return pb.TaskCause()
+    if status.err == "assigned node no longer meets constraints":
+        return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_MISPLACED)
+    if status.err.startswith('waits until "swarmlet swarm restore" has finished'):
+        return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_RESTORE)
+    if found := re.match(r"waits for (\S+), which has its (?:volume|path) ([\w./-]*)", status.err):
+        is_inactive = re.search(r" \(the node is (?:drained|paused)\)", status.err)
+        node = found[1] if is_inactive else ""
+        return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_DATA, data=found[2], inactive_node=node)
+    return pb.TaskCause()
