@@ -562,8 +562,10 @@ class SwarmNode:
         self._leader_generation = info.generation
         self._has_had_session.set()
         desired = info.node.spec.role
-        if self.manager is not None and desired == pb.NODE_ROLE_WORKER:
-            # The leader may be of a group that was recreated, perhaps from a backup. The old group may never
-            # hear of that by itself.
-            self.manager.raft.superseded(info.generation)
+        if self.manager is not None:
+            self.manager.raft.core.reported_managers = info.managers
+            if desired == pb.NODE_ROLE_WORKER:
+                # The leader may be of a group that was recreated, perhaps from a backup. The old group may
+                # never hear of that by itself.
+                self.manager.raft.superseded(info.generation)
         self._role.wants(desired)

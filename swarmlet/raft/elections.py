@@ -6,6 +6,8 @@ that hears a leader does not vote, unless that leader asked for the election.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import structlog
 
 from swarmlet.api import pb
@@ -22,6 +24,11 @@ class Elections(EngineState):
     """Whether this manager was removed because the group was made anew from another manager."""
     _last_leader: tuple[str, int] | None = None
     """A leader and its term, unless it has handed over or closed its connection: a successor is no news."""
+    reported_managers: Sequence[pb.ManagerAddress] = ()
+    """The managers as this node's agent last heard of them. They are asked too when the leader is silent.
+
+    Only a leader tells a manager that it was removed, and all managers of its log may have left since.
+    """
 
     def _follow(self, leader: str, message: pb.RaftMessage) -> None:
         # A leader knows its own address, while the log here may still have an older one.
@@ -92,6 +99,9 @@ class Elections(EngineState):
         if self._is_majority(self._pre_votes):
             self._start_election()
             return
+        for manager in self.reported_managers:
+            if manager.node_id not in self.members:
+                self._note_contact(manager.node_id, manager.address)
         self._request_votes(self._pre_vote_term, pre_vote=True, transfer=False)
 
     def _start_election(self, *, transfer: bool = False) -> None:

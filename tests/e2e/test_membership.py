@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -20,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import ControlStub, LocalSwarmStub
 from swarmlet.lab import cluster, layout, processes
 from swarmlet.lab.loadgen import LoadGenerator
+from swarmlet.node.state.directory import StateDir
 from swarmlet.transport.ttrpc.blocking import CallFailed
 from tests.e2e.conftest import Commands, Daemons, running_lab, web_command
 
@@ -93,6 +95,29 @@ def test_many_changes_asked_for_at_once_end_in_what_the_nodes_say(group: Command
     _until_managers(group, {*MANAGERS, *_wanted_managers(group, someone)}, ask=someone)
     group.swarmlet("node", "demote", "worker1", "worker2", node="manager1")
     _until_managers(group, MANAGERS, ask="manager1")
+
+
+def test_a_demoted_manager_finds_out_although_all_managers_of_its_log_are_gone(group: Commands) -> None:
+    away, *others = MANAGERS
+    group.lab("kill", away)
+    group.until(lambda: _is_manager(group, others[0]), "a leader of the others")
+    group.until(lambda: _is_unreachable(group, away, others[0]), f"{away} unreachable")
+    group.swarmlet("node", "demote", away, node=others[0])
+    group.swarmlet("node", "promote", "worker1", node=others[0])
+    group.until(lambda: _is_manager(group, "worker1"), "worker1 a manager")
+    group.swarmlet("node", "demote", *others, node="worker1")
+    group.until(lambda: _voters(group, "worker1") == {"worker1"}, "worker1 the only manager")
+    # As if it had run meanwhile: its agent would have followed the leader, although its log did not.
+    with contextlib.closing(StateDir(layout.load(group.directory).node(away).state_dir)) as state:
+        state.save_membership(replace(state.membership(), managers=(_address(group, "worker1"),)))
+
+    group.lab("start", away)
+
+    group.until(lambda: not _info(group, away).control_available, f"{away} no manager")
+    group.swarmlet("node", "promote", *MANAGERS, node="worker1")
+    _until_managers(group, {*MANAGERS, "worker1"}, ask="worker1")
+    group.swarmlet("node", "demote", "worker1", node=away)
+    _until_managers(group, MANAGERS, ask=away)
 
 
 def test_a_manager_can_leave_as_soon_as_it_has_been_demoted(group: Commands) -> None:

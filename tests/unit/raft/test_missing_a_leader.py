@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.raft.state import LEADER
 from tests.sim.harness.raft.scripted import Group, scripted
 
@@ -64,3 +65,34 @@ def test_a_leader_that_is_only_silent_is_given_the_whole_timeout(group: Group) -
     let_pass(group, group.settings.election_seconds_min - 0.15, "bc")
 
     assert group.core("b").term == group.core("c").term == term
+
+
+def test_a_removed_manager_finds_out_from_managers_that_its_log_does_not_know() -> None:
+    with scripted("abc", members="ab") as group:
+        group.elect("a", "b")
+        group.talk("ab")
+        group.change("a", pb.MembershipChange.REMOVE, "b")
+        group.core("a").add_learner(pb.RaftMember(node_id="c", address="c"))
+        group.talk("ac")
+        group.change("a", pb.MembershipChange.ADD, "c")
+        group.talk("ac")
+        assert group.core("a").transfer_leadership("c")
+        group.talk("ac")
+        group.change("c", pb.MembershipChange.REMOVE, "a")
+        group.talk("ac")
+        group.crash("a")
+        let_pass(group, 2 * group.settings.election_seconds_max, "bc")
+        assert not group.core("b").was_removed
+
+        group.core("b").reported_managers = [pb.ManagerAddress(node_id="c", address="c")]
+        let_pass(group, 2 * group.settings.election_seconds_max, "bc")
+
+        assert group.core("b").was_removed
+
+
+def test_a_reported_address_does_not_replace_that_of_a_member(group: Group) -> None:
+    group.core("b").reported_managers = [pb.ManagerAddress(node_id="c", address="outdated")]
+
+    let_pass(group, 2 * group.settings.election_seconds_max, "b")
+
+    assert group.core("b").peers == {"a": "a", "c": "c"}
