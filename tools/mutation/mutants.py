@@ -1,0 +1,92 @@
+"""Finds the mutants that Cosmic Ray's operators can make of a file, and draws seeded samples of them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cosmic_ray import plugins
+from cosmic_ray.ast import ast_nodes, get_ast
+from cosmic_ray.mutating import mutate_code
+
+from tools.mutation.names import digest, line_names
+
+
+@dataclass(frozen=True)
+class Mutant:
+    path: str
+    line: int
+    is_in_function: bool
+    """Otherwise it is a constant, a default or a decorator: the import runs its line, and no test."""
+    line_name: str
+    column: int
+    operator: str
+    occurrence: int
+    """Cosmic Ray's number for it among this operator's mutants of the file."""
+    variant: int
+
+    @property
+    def place(self) -> tuple[str, int]:
+        return self.line_name, self.column
+
+    @property
+    def id(self) -> str:
+        return digest(self.place, self.operator, self.variant)
+
+    def apply(self, source: str) -> str:
+        return str(mutate_code(source, plugins.get_operator(self.operator)(), self.occurrence))
+
+
+def mutants_of(path: str) -> Iterator[Mutant]:
+    """Yields all mutants of a file, except those of type annotations and of the `*` among parameters."""
+    source = Path(path).read_text(encoding="utf-8")
+    nodes = list(ast_nodes(get_ast(source)))
+    names = line_names(path, source)
+    for name in plugins.operator_names():
+        operator_class = plugins.get_operator(name)
+        if operator_class.arguments():
+            continue
+        operator = operator_class()
+        found = (
+            (node, variant, start)
+            for node in nodes
+            for variant, (start, _) in enumerate(operator.mutation_positions(node))
+        )
+        for occurrence, (node, variant, (line, column)) in enumerate(found):
+            if not _is_declaration(node):
+                is_inside = _is_in_function(node)
+                yield Mutant(path, line, is_inside, names[line - 1], column, name, occurrence, variant)
+
+
+def sample(mutants: Iterable[Mutant], seed: int, size: int) -> list[Mutant]:
+    """Draws `size` positions, and one mutant at each.
+
+    Drawing among all mutants would flatter the tests: a `+` has eleven, and most of them raise at once.
+    """
+    by_place = defaultdict(list)
+    for mutant in mutants:
+        by_place[mutant.place].append(mutant)
+    places = sorted(by_place, key=lambda place: digest(seed, place))[:size]
+    return [min(by_place[place], key=lambda mutant: digest(seed, mutant.id)) for place in places]
+
+
+def _is_declaration(node: Any) -> bool:
+    if node.parent is not None and node.parent.type == "parameters":
+        return True
+    while node.parent is not None:
+        before = node.get_previous_sibling()
+        if before == "->" or (before == ":" and node.parent.type in ("annassign", "tfpdef")):
+            return True
+        node = node.parent
+    return False
+
+
+def _is_in_function(node: Any) -> bool:
+    while node.parent is not None:
+        if node.type == "suite" and node.parent.type == "funcdef":
+            return True
+        node = node.parent
+    return False
