@@ -56,7 +56,7 @@ def apply_plan(client: Client, plan: MigrationPlan, *, with_registry_auth: bool)
     _show_waiting(plan, joined)
     warn(plan.changes, "WARNING: ")
     existing = existing_objects(client)
-    errors += [problem for problem in plan.problems if problem.partition(":")[0] not in existing]
+    errors += [str(each) for each in plan.problems if f"{each.kind} {each.name}" not in existing]
     fail_with(errors)
 
 
@@ -91,7 +91,7 @@ def preview_import(manager: Engine) -> None:
     if plan.changes:
         click.echo("\n- ".join(["Would not carry over as it is:", *plan.changes]))
     if plan.problems:
-        raise CliError("\n- ".join(["Cannot be imported:", *plan.problems]))
+        raise CliError("\n- ".join(["Cannot be imported:", *map(str, plan.problems)]))
     if not plan.changes:
         click.echo("Everything would carry over.")
 

@@ -284,7 +284,7 @@ class Move:
             updates = {each["Spec"]["Name"]: unfinished_update(each) for each in swarm.services}
             fail_with([f"service {name}: {why}" for name, why in updates.items() if why])
             _check_imported(client, manager, swarm, plan, None if is_last else local)
-        elif problems := [each for each in plan.problems if is_last or each.startswith("service ")]:
+        elif problems := [str(each) for each in plan.problems if is_last or each.kind == "service"]:
             raise Refused("\n- ".join(["this could not be imported afterwards:", *problems]))
         departure.check_role(swarm, plan, node, self._role, nodes)
         if not self._allows_data_loss:
@@ -337,7 +337,7 @@ def _check_imported(
     client: Client, manager: Engine, swarm: DockerSwarm, plan: MigrationPlan, only: set[str] | None
 ) -> None:
     """Raises Refused for what the move would lose: the services of `only`, or else any object."""
-    refused = {each.split()[1].rstrip(":") for each in plan.problems if each.startswith("service ")}
+    refused = {each.name for each in plan.problems if each.kind == "service"}
     services = refused | {spec.name for spec in plan.specs.services} if only is None else only
     needed = {f"service {name}" for name in services}
     if only is None:

@@ -79,7 +79,19 @@ def missing(desired: Iterable[Spec], current: Iterable[Any]) -> Iterator[Spec]:
             yield spec
 
 
-def refusals(specs: Specs) -> Iterator[str]:
+@dataclass(frozen=True)
+class Refusal:
+    """An object that cannot be imported until the user acts."""
+
+    kind: str
+    name: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}: {self.reason}"
+
+
+def refusals(specs: Specs) -> Iterator[Refusal]:
     """Yields what any swarm would refuse. Secrets are not checked: a dry run does not read their data."""
     for spec in specs:
         try:
@@ -92,7 +104,7 @@ def refusals(specs: Specs) -> Iterator[str]:
                 validate_service_spec(spec)
                 check_settings(spec)
         except SwarmletError as error:
-            yield f"{kind_of(spec)} {spec.name}: {error.message}"
+            yield Refusal(kind_of(spec), spec.name, error.message)
 
 
 def is_made_by_users(network: Mapping[str, Any]) -> bool:

@@ -51,8 +51,7 @@ class MigrationPlan:
     """The services with data that Docker has started, and not stopped."""
     changes: list[str] = field(default_factory=list)
     """What will be different, or is left out on purpose."""
-    problems: list[str] = field(default_factory=list)
-    """What cannot be imported until the user acts."""
+    problems: list[objects.Refusal] = field(default_factory=list)
 
 
 def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPlan:
@@ -66,7 +65,8 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
     specs.configs = [from_docker(pb.ConfigSpec, each["Spec"]) for each in swarm.configs]
     for spec in (each["Spec"] for each in swarm.secrets):
         if reason := why_unreadable(spec):
-            plan.problems.append(f'secret {spec["Name"]}: {reason}; create it with "swarmlet secret create"')
+            advice = 'create it with "swarmlet secret create"'
+            plan.problems.append(objects.Refusal("secret", spec["Name"], f"{reason}; {advice}"))
         else:
             specs.secrets.append(from_docker(pb.SecretSpec, spec))
     nodes = [from_docker(pb.Node, node) for node in swarm.nodes]
@@ -90,7 +90,7 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
             # The tasks of a global service move with their hosts, but a promoted host would get one too.
             changes += _keep_on_hosts(spec, hosts, everywhere)
         if problem := unfinished_update(service) or _why_data_is_lost(spec, places, plan.hosts.get(name)):
-            plan.problems.append(f"service {name}: {problem}")
+            plan.problems.append(objects.Refusal("service", name, problem))
         else:
             if storages(task):
                 _record_guard(spec)

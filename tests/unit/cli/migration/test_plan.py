@@ -104,7 +104,7 @@ def test_a_service_without_tasks_waits_for_all_hosts_and_then_looks_for_its_volu
 def test_a_service_that_would_look_for_its_volumes_under_other_names_is_refused(source):
     plan = plan_of(a_docker_service("db", source, replicas=2), "a", "b", slots=(1, 3))
 
-    assert plan.specs.services == [] and source in plan.problems[0]
+    assert plan.specs.services == [] and source in plan.problems[0].reason
 
 
 def test_a_constraint_on_a_node_id_names_the_host():
@@ -138,4 +138,4 @@ def test_what_the_swarm_would_refuse_is_known_without_one():
     )
     swarm.secrets.append({"Spec": {"Name": "key", "Driver": {"Name": "vault"}}})
 
-    assert [each.partition(":")[0] for each in make_plan(swarm).problems] == ["secret key", "service db"]
+    assert [str(each).partition(":")[0] for each in make_plan(swarm).problems] == ["secret key", "service db"]

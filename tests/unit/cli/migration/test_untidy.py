@@ -53,7 +53,7 @@ def test_a_stopped_service_is_held_on_the_only_host_that_can_have_its_path():
 def test_a_stopped_service_whose_path_may_be_anywhere_is_refused():
     plan = plan_of(a_docker_service("db", "/srv/db", replicas=0))
 
-    assert not plan.specs.services and "--constraint-add node.hostname==HOST db" in plan.problems[0]
+    assert not plan.specs.services and "--constraint-add node.hostname==HOST db" in plan.problems[0].reason
 
 
 def test_the_task_that_runs_has_the_data_and_not_a_later_one_that_failed():
@@ -238,7 +238,9 @@ def test_a_refused_service_without_data_is_not_said_to_have_any():
 def test_tasks_that_are_being_removed_do_not_tell_which_copy_is_current():
     tasks = [a_docker_task("db", host) | {"DesiredState": "remove"} for host in "ab"]
 
-    assert "no task shows" in plan_of(a_docker_service("db", "/srv/db", replicas=0), *tasks).problems[0]
+    assert (
+        "no task shows" in plan_of(a_docker_service("db", "/srv/db", replicas=0), *tasks).problems[0].reason
+    )
 
 
 @pytest.mark.parametrize(("polls", "deleted"), [(1, ["/containers/holder"]), (10**9, [])])
