@@ -119,6 +119,8 @@ class Machines:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, self._link.encode())
             client.settimeout(1.0)
             client.connect((self.address(name), 22))
+            # On a busy machine sshd takes seconds to greet, and each further attempt would slow it down.
+            client.settimeout(30.0)
             return client.recv(4) == b"SSH-"
         return False
 
