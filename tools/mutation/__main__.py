@@ -29,7 +29,7 @@ CAUGHT_SHARE_MIN = 0.9
 def main() -> int:
     options = _parser().parse_args()
     sources = sorted(str(path) for pattern in SOURCES for path in Path("swarmlet").glob(pattern))
-    every = {mutant.id: mutant for source in sources for mutant in mutants_of(source)}
+    every = {mutant.id: mutant for source in options.files or sources for mutant in mutants_of(source)}
     if unknown := [name for name in options.mutants if name not in every]:
         sys.exit(f"no such mutant: {', '.join(unknown)}. A mutant gets another id when its line changes")
     mutants = [every[name] for name in options.mutants] or sample(every.values(), options.seed, options.size)
@@ -46,6 +46,7 @@ def main() -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tools.mutation", description=__doc__)
     parser.add_argument("mutants", nargs="*", metavar="ID", help="try these mutants, and no sample")
+    parser.add_argument("--files", nargs="+", help="take mutants only from these of the source files")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--size", type=int, default=100, help="how many mutants the sample has")
     parser.add_argument("--seconds", type=float, default=30, help="processor time for one mutant's tests")
