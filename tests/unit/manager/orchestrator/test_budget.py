@@ -1,4 +1,4 @@
-"""What only the store's order decides about a budget.
+"""What a budget allows, what it says, and what only the store's order decides about it.
 
 tests/sim/stories/services/test_budget.py has the acts.
 """
@@ -13,12 +13,16 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_running
-from swarmlet.manager.orchestrator.budget import Budget
+from swarmlet.manager.orchestrator.budget import Budget, Missing, spend, until
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import retire
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.store.transaction import Transaction
 from tests.builders import NOW, a_node, a_service, a_task, make_store
+from tests.unit.manager.orchestrator.single_plan import State, at, new, old, remove_service, unplaced, web
+from tests.unit.manager.rollouts import SECOND
+
+STARTING, SHUTDOWN, FAILED = pb.TASK_STATE_STARTING, pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_FAILED
 
 
 def a_group(*stacks):
@@ -90,3 +94,227 @@ async def test_a_task_does_not_count_until_its_node_has_reported_after_a_gap():
     assert running(store) == 2
     later = Budget(store.view, store.view.services.by_name("e0"), NOW + timedelta(seconds=2))
     assert later.missing_besides([]) == []
+
+
+def limited(limit, replicas=1, *, group="", **fields):
+    return web(replicas, disruption_budget={"max_unavailable": limit, "group": group}, **fields)
+
+
+def asked(service, task, *others, **cluster):
+    """Asks whether the task may be stopped, and returns the state after the budget's report."""
+    state = State(service, task, *others, **cluster)
+    is_allowed = state.context.budget.allows(task)
+    state.context.budget.report(state.plan)
+    assert is_allowed != state.commit().service.HasField("budget_wait")
+    return state
+
+
+BACK = "web.1 is back"
+MISSING = {
+    "monitored": ([new(ran=-5)], []),
+    "one of two monitored": ([old(), new(ran=-1)], []),
+    "running": ([new(ran=-4)], [("web.1 has run for 5s", False, True, False)]),
+    "running again": ([new(1, FAILED), new(ran=-4)], [("web.1 has run for 5s", True, True, False)]),
+    "not scheduled yet": ([new(1, pb.TASK_STATE_PENDING, node="")], [(BACK, False, False, False)]),
+    "without a node": ([unplaced(new)], [(BACK, True, False, True)]),
+    "assigned": ([new(1, pb.TASK_STATE_ASSIGNED, err="slow")], [(BACK, False, False, False)]),
+    "starting": ([new(1, STARTING, err="slow")], [(BACK, False, False, False)]),
+    "stopping": ([new(is_stopped=True)], [(BACK, True, False, False)]),
+    "restarting": ([new(1, FAILED), new(1, STARTING)], [(BACK, True, False, False)]),
+    "moved": ([new(1, FAILED), new(1, SHUTDOWN), new(1, STARTING)], [(BACK, False, False, False)]),
+    "corrected": ([old(1, FAILED), new(1, STARTING)], [(BACK, False, False, False)]),
+    "scaled away": ([new(), new(2, STARTING, desired=pb.TASK_STATE_REMOVE)], []),
+    "about to be scaled away": ([new(), new(2)], []),
+    **{
+        f"node {node}": ([new(node=node)], [(BACK, False, False, False)])
+        for node in ("down", "unknown", "disconnected", "removed")
+    },
+}
+
+
+@pytest.mark.parametrize(("tasks", "missing"), MISSING.values(), ids=MISSING)
+def test_a_replica_is_missing_until_it_has_run_for_the_monitor_time(tasks, missing):
+    assert State(limited(1), *tasks).context.budget.missing_besides([]) == missing
+
+
+def test_every_replica_without_a_task_is_missing():
+    missing = State(limited(1, 5), new(1), new(2)).context.budget.missing_besides([])
+
+    assert missing == [("the new replicas of web run", False, False, False)] * 3
+
+
+@pytest.mark.parametrize(
+    ("state", "seconds", "monitor"),
+    [
+        (pb.UPDATE_STATE_UPDATING, (2, 20, 30), "2s"),
+        (pb.UPDATE_STATE_ROLLBACK_COMPLETED, (2, 20, 30), "2s"),
+        (pb.UPDATE_STATE_ROLLBACK_STARTED, (2, 20, 30), "30s"),
+        (pb.UPDATE_STATE_ROLLBACK_STARTED, (2, 20, 3), "20s"),
+    ],
+)
+def test_a_rollback_does_not_shorten_the_monitor_time(state, seconds, monitor):
+    update, rollback, previous = ({"monitor_ns": each * SECOND} for each in seconds)
+    service = limited(1, state=state, update_config=update, rollback_config=rollback)
+    service.previous_spec.update_config.CopyFrom(pb.UpdateConfig(**previous))
+
+    (missing,) = State(service, new(ran=-1)).context.budget.missing_besides([])
+
+    assert missing.awaited == f"web.1 has run for {monitor}"
+
+
+@pytest.mark.parametrize(("group", "names"), [("", ["web"]), ("etcd", ["api", "web", "worker"])])
+def test_the_services_of_a_group_share_a_budget(group, names):
+    others = [a_service(name, id=name, disruption_budget={"group": group}) for name in ("worker", "api")]
+
+    members = State(limited(1, group=group), *others).context.budget.members
+
+    assert [each.spec.name for each in members] == names
+
+
+@pytest.mark.parametrize(
+    ("limit", "group", "text"),
+    [(0, "", "no replica"), (1, "", "at most 1 replica"), (2, "etcd", "at most 2 replicas of group etcd")],
+)
+def test_the_limit_is_put_in_words(limit, group, text):
+    assert State(limited(limit, group=group)).context.budget.describe_limit() == f"{text} may be missing"
+
+
+@pytest.mark.parametrize(
+    ("awaited", "text"),
+    [
+        ("", ""),
+        ("aba", " until a and b"),
+        ("abc", " until a and b and c"),
+        ("abcd", " until a and b and 2 more are back"),
+        ("abcdefgh", " until a and b and 6 more are back"),
+    ],
+)
+def test_at_most_three_awaited_replicas_are_named(awaited, text):
+    assert until(map(Missing, awaited)) == text
+
+
+def starting(*slots):
+    return [new(slot, STARTING) for slot in slots]
+
+
+WAITS = {
+    "no limit": (0, starting(2), "", 2, True),
+    "at the limit": (1, starting(2), " until web.2 is back", 2, False),
+    "above it": (1, [unplaced(new, 2), *starting(3)], " until web.3 is back and web.2 is back", 3, True),
+    "one will do": (2, [unplaced(new, 2), *starting(3)], " until web.3 is back", 3, False),
+    "many": (
+        2,
+        starting(2, 3, 4, 5, 6),
+        " until web.2 is back and web.3 is back and 2 more are back",
+        6,
+        False,
+    ),
+    "successor": (0, [new(ran=-1, id="z"), new(2)], " until its successor has run for 5s", 1, False),
+}
+
+
+@pytest.mark.parametrize(("limit", "others", "awaited", "needed", "is_stalled"), WAITS.values(), ids=WAITS)
+def test_a_refusal_says_what_is_awaited_and_which_limit_would_do(limit, others, awaited, needed, is_stalled):
+    wait = asked(limited(limit, 2), old(), *others).service.budget_wait
+
+    assert wait.reason.startswith(f"web.1 keeps running{awaited}, as ")
+    assert wait.remedy == f"swarmlet service update --detach --max-unavailable {needed} web"
+    assert wait.is_stalled == is_stalled
+
+
+STOPS = {
+    "no budget": (web(), [old()], True, None),
+    "below the limit": (limited(2, 2), [old(), *starting(2)], True, 1),
+    "not running": (limited(0), [old(1, STARTING)], True, None),
+    "succeeded by a lower id": (limited(0), [old(), new(id="a")], True, 1),
+    "succeeded by a higher id": (limited(0), [old(), new(id="z")], True, 1),
+    **{node: (limited(0), [old(node=node)], True, 1) for node in ("down", "removed")},
+    **{node: (limited(0), [old(node=node)], False, 1) for node in ("up", "unknown", "disconnected")},
+}
+
+
+@pytest.mark.parametrize(("service", "tasks", "is_allowed", "requeue"), STOPS.values(), ids=STOPS)
+def test_a_task_may_be_stopped_unless_that_costs_a_replica_too_many(service, tasks, is_allowed, requeue):
+    state = asked(service, *tasks)
+
+    assert (not state.service.HasField("budget_wait"), state.requeue) == (is_allowed, requeue)
+    assert spend(Transaction(state.view, str), tasks[0], NOW) == is_allowed
+
+
+@pytest.mark.parametrize("task", [old(1, STARTING), old(node="down"), old(service_id="removed")])
+def test_a_stop_that_costs_no_replica_leaves_the_budget_to_another(task):
+    other = old(2)
+    tx = Transaction(State(limited(2, 2), other).view, str)
+
+    assert [spend(tx, each, NOW) for each in (task, other, task, other)] == [True, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("limit", "began", "changed", "period", "waits"),
+    [
+        (1, -3, {}, 1, True),
+        (1, -4, {}, 1, False),
+        (1, -19, {}, 5, True),
+        (1, -20, {}, 5, False),
+        (2, 0, {}, 1, False),
+        (3, 0, {}, 1, False),
+        (1, -100, {"updated_at": at(-3)}, 1, False),
+        (1, -100, {"updated_at": at(-3), "availability": pb.NODE_AVAILABILITY_DRAIN}, 1, True),
+        (1, -100, {"updated_at": at(-4), "availability": pb.NODE_AVAILABILITY_DRAIN}, 1, False),
+    ],
+)
+def test_the_first_stop_waits_until_a_lost_node_would_be_down(limit, began, changed, period, waits):
+    objects = [old(node="own"), old(2), a_node("own", id="own", **changed)]
+    spec = {"dispatcher": {"heartbeat_period_ns": period * SECOND}}
+
+    wait = asked(limited(limit, 2, began=began), *objects, spec=spec).service.budget_wait
+
+    expected = pb.BudgetWait(
+        reason="web.1 keeps running until the nodes of the others have proved alive",
+        remedy="swarmlet service update --detach --max-unavailable 2 web",
+    )
+    assert wait == (expected if waits else pb.BudgetWait())
+
+
+@pytest.mark.parametrize(
+    ("service", "other", "is_allowed"),
+    [
+        (web(2), unplaced(new, 2), True),
+        (limited(1, 2), new(2, STARTING), True),
+        (limited(1, 2), unplaced(new, 2), False),
+        (limited(2, 2), unplaced(new, 2), True),
+        (limited(0), unplaced(new, 1), True),
+    ],
+)
+def test_no_successor_takes_the_room_that_an_awaited_replica_needs(service, other, is_allowed):
+    task = old()
+
+    assert State(service, task, other).context.budget.allows_preparing(task) == is_allowed
+
+
+def reported(state, *tasks):
+    """Returns the report of a new plan that has asked for these stops."""
+    budget, plan = Budget(state.view, state.service, NOW), ReconcilePlan()
+    for task in tasks:
+        budget.allows(task)
+    budget.report(plan)
+    return plan.edits
+
+
+def test_the_first_refusal_is_stored_once_and_for_as_long_as_it_lasts():
+    tasks = [old(1, STARTING), old(2), old(3), old(4, STARTING)]
+    state = State(limited(0, 4), *tasks)
+
+    state.commit(*reported(state, *tasks))
+    assert state.service.budget_wait.reason.startswith("web.2 keeps running")
+    assert reported(state, *tasks) == []
+
+    state.commit(*reported(state))
+    assert not state.service.HasField("budget_wait")
+
+
+def test_no_refusal_is_stored_for_a_removed_service():
+    task = old()
+    state = State(limited(0), task)
+
+    assert state.is_dropped_after(remove_service, *reported(state, task))
