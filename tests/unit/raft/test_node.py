@@ -442,3 +442,12 @@ async def test_who_waits_for_another_leader_for_a_while_only_is_forgotten(tmp_pa
 
         assert len(node._waiters._for_change) == 1
     assert await waiting[0] > seen
+
+
+async def test_a_manager_reports_the_size_of_its_log(tmp_path: Path) -> None:
+    node = new_node(tmp_path / "raft")
+
+    await node.close()
+
+    assert node.log_entries == 2
+    assert 0 < node.log_bytes <= (tmp_path / "raft" / "journal").stat().st_size

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
+from swarmlet.api import pb
 from swarmlet.raft.reachability import Reachability
 from tests.unit.raft.managers import eventually, managers
 
@@ -99,3 +102,81 @@ def test_a_leader_that_others_still_follow_is_named_until_they_lose_it() -> None
 
     contact.record_leader_of("c", "", 13.0)
     assert contact.leader_of_others(13.0) == ("", [])
+
+
+def leaderless_since(seconds: float) -> Reachability:
+    """With 3 s of silence allowed."""
+    contact = a_contact("b", "c")
+    contact.silence_seconds = 3.0
+    contact.leader_is(None, seconds)
+    return contact
+
+
+@pytest.mark.parametrize(
+    ("named_at", "now", "leader"),
+    [(11.5, 12.0, ""), (11.625, 12.0, "b"), (20.0, 22.875, "b"), (20.0, 23.0, "")],
+)
+def test_a_named_leader_counts_from_half_the_silence_after_the_loss_and_for_one_silence(
+    named_at, now, leader
+):
+    contact = leaderless_since(10.0)
+
+    contact.record_leader_of("c", "b", named_at)
+
+    assert contact.leader_of_others(now)[0] == leader
+
+
+def test_the_leader_that_was_named_last_is_reported_with_its_followers_only():
+    contact = leaderless_since(10.0)
+    named = [("n7", "n8"), ("n6", "n1"), ("n5", "n3"), ("n2", "n3"), ("n3", "n3"), ("n9", "")]
+
+    for number, (peer, leader) in enumerate(named):
+        contact.record_leader_of(peer, pb.RaftMember(node_id=leader).node_id, 20.0 + number / 8)
+
+    assert contact.leader_of_others(21.0) == ("n3", ["n2", "n5"])
+
+
+def test_the_time_without_a_leader_counts_from_the_loss_until_there_is_one_again():
+    contact = leaderless_since(10.0)
+    contact.leader_is(None, 20.0)
+    contact.record_leader_of("c", "b", 24.0)
+    assert contact.leaderless_seconds(25.0) == 15.0
+
+    contact.leader_is("b", 25.0)
+
+    assert (contact.leaderless_seconds(26.0), contact.leader_of_others(26.0)) == (0.0, ("", []))
+
+
+@pytest.mark.parametrize(("now", "expected"), [(4.0, {}), (4.125, {"b": 3.125})])
+def test_a_peer_may_be_silent_for_exactly_the_allowed_time(now, expected):
+    assert leaderless_since(1.0).unreachable({"b"}, now) == expected
+
+
+@pytest.mark.parametrize(
+    ("heard_at", "now", "expected"),
+    [
+        (1.5, 2.875, {}),
+        (1.5, 3.0, {"c": 2.0}),
+        (1.5, 3.5, {"c": 2.5}),
+        (1.0, 1.5, {"c": 0.5}),
+        (0.5, 1.5, {"c": 0.5}),
+        (0.5, 0.75, {"c": 0.0}),
+    ],
+)
+def test_a_peer_that_is_heard_after_its_connection_broke_gets_time_to_reconnect(heard_at, now, expected):
+    contact = a_contact("c")
+    contact.disconnected("c", 1.0)
+
+    contact.record_contact("c", heard_at)
+
+    assert contact.unreachable({"c"}, now) == expected
+
+
+def test_time_counts_only_from_the_first_round_on():
+    contact = Reachability(silence_seconds=2.0)
+    assert contact.unreachable({"b"}, 5.0) == {"b": 0.0}
+
+    contact.leader_is("c", 6.0)
+    contact.leader_is("c", 7.0)
+
+    assert contact.unreachable({"b"}, 9.0) == {"b": 3.0}

@@ -28,6 +28,26 @@ def test_ticks_take_effect_within_safe_bounds(
     assert tuned.slow_follower_entries == 7
 
 
-@pytest.mark.parametrize(("interval", "earliest"), [(5_000, 1_000), (10_000, 1_000), (50_000, 50_000)])
+@pytest.mark.parametrize(("interval", "earliest"), [(5_000, 1_000), (10_000, 1_000), (10_001, 10_001)])
 def test_a_raised_snapshot_interval_holds_also_for_a_small_state(interval: int, earliest: int) -> None:
     assert RaftSettings().tuned(pb.RaftConfig(snapshot_interval=interval)).snapshot_entries_min == earliest
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "election", "seconds"), [(0, 0, (0.1, 0.5)), (1, 15, (0.1, 0.75)), (11, 0, (1.0, 5.0))]
+)
+def test_the_shortest_timeout_is_at_least_five_heartbeats_of_at_most_a_second(heartbeat, election, seconds):
+    tuned = RaftSettings().tuned(pb.RaftConfig(heartbeat_tick=heartbeat, election_tick=election))
+
+    assert (tuned.heartbeat_seconds, tuned.election_seconds_min) == pytest.approx(seconds)
+
+
+def test_ticks_multiply_the_times_that_a_manager_began_with():
+    settings = RaftSettings(heartbeat_seconds=0.25, election_seconds_min=0.75, election_seconds_max=1.5)
+
+    assert settings.tuned(pb.RaftConfig(heartbeat_tick=3)) == RaftSettings(0.75, 2.25, 4.5)
+
+
+def test_settings_that_several_parts_share_cannot_be_changed():
+    with pytest.raises(AttributeError):
+        RaftSettings().heartbeat_seconds = 1.0

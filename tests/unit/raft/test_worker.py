@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 
 import pytest
@@ -49,5 +50,43 @@ async def test_a_call_that_nobody_waits_for_any_more_is_finished_before_the_end(
     stopping = asyncio.ensure_future(worker.stop())
     go_on.set()
     await stopping
+
+    assert done.is_set()
+
+
+async def test_a_call_that_was_begun_reports_how_it_ended() -> None:
+    worker = Worker("test")
+    errors: list[BaseException | None] = []
+
+    worker.begin(lambda: 1, errors.append)
+    worker.begin(sys.exit, errors.append)
+    await worker.stop()
+
+    assert [type(error) for error in errors] == [type(None), SystemExit]
+
+
+async def test_a_disk_that_hangs_does_not_keep_the_process_from_ending() -> None:
+    worker = Worker("test")
+
+    thread = await worker.run(threading.current_thread)
+    await worker.stop()
+
+    assert thread.daemon
+
+
+def test_calls_are_finished_although_their_loop_has_closed() -> None:
+    closed, done = threading.Event(), threading.Event()
+
+    async def begin() -> Worker:
+        worker = Worker("test")
+        for call in (closed.wait, done.set):
+            worker.begin(call, lambda _: None)
+        return worker
+
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        worker = runner.run(begin())
+    closed.set()
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(worker.stop())
 
     assert done.is_set()
