@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.autoscale import replicas_for
-from tests.builders import a_node, a_service
+from swarmlet.manager.orchestrator.autoscale import Autoscaler, replicas_for
+from swarmlet.manager.usage import UsageCache
+from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.watch import ObjectChange
+from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.harness import Cluster
 
 REPORT_SECONDS = 15
@@ -28,12 +33,24 @@ REPORT_SECONDS = 15
         (4, [1.0], 4),  # who was not measured may be idle
         (4, [0.6, 0.9, 0.9], 5),
         (4, [0.1, 0.1], 3),  # who was not measured may be busy
+        (4, [0.6], 4),  # that is no reason for fewer
+        (20, [0.46] * 20, 20),
+        (20, [0.44] * 20, 18),
+        (20, [0.56] * 20, 23),
+        (2, [1.0] * 4, 4),  # an update runs more tasks than there are replicas
+        (4, [0.75000005] * 4, 6),  # less than a millionth of a replica is noise
+        (4, [0.75000025] * 4, 7),
     ],
 )
 def test_as_many_replicas_as_would_use_half_of_their_processors(
     replicas: int, shares: list[float], wanted: int
 ) -> None:
     assert replicas_for(replicas, 0.5, shares) == wanted
+
+
+@pytest.mark.parametrize(("target", "share", "wanted"), [(0.1, 0.2, 6), (0.9, 0.3, 1), (0, 0.5, 3)])
+def test_three_replicas_follow_any_target_but_zero(target, share, wanted):
+    assert replicas_for(3, target, [share] * 3) == wanted
 
 
 def autoscaled(replicas: int = 2, *, least: int = 2, most: int = 8, cpus: int = 0) -> Cluster:
@@ -160,3 +177,184 @@ def test_no_replicas_are_added_with_privileges_that_are_not_allowed_any_more() -
 
         assert cluster.service().spec.mode.replicated.replicas == 1
         assert "does not allow" in cluster.service().autoscale_status.message
+
+
+def a_scaled_service(replicas, *, template=None, message="", **bounds):
+    service = a_service("web", replicas, id="web", task_template=template)
+    service.spec.mode.replicated.autoscale.CopyFrom(pb.Autoscale(**{"min": 2, "max": 8, **bounds}))
+    service.spec.mode.replicated.autoscale.cpu_percent = 50
+    service.autoscale_status.message = message
+    return service
+
+
+class Scaling:
+    """An autoscaler alone. What it writes is returned, and not stored."""
+
+    def __init__(self, service):
+        self.view = Tables()
+        self.view.services.put(service)
+        for slot in range(service.spec.mode.replicated.replicas):
+            self.view.tasks.put(a_task(service, slot + 1, node_id="a"))
+        self._usage = UsageCache()
+        self._autoscaler = Autoscaler(self._usage)
+
+    def plan(self, cpus, seconds=0):
+        """Plans so many seconds from now, when each task uses `cpus`."""
+        now = NOW + timedelta(seconds=seconds)
+        self._usage.note("a", [], now)
+        self._usage.note(
+            "a", [pb.TaskUsage(task_id=t.id, nano_cpus=round(cpus * 1e9)) for t in self.view.tasks], now
+        )
+        return self._autoscaler.plan(self.view, "web", now)
+
+    def written(self, plan):
+        tx = Transaction(self.view, str)
+        for edit in plan.edits:
+            edit(tx)
+        return tx.get(pb.Service, "web") if tx.changes else None
+
+    def step(self, cpus, seconds=0):
+        service = self.written(self.plan(cpus, seconds))
+        return service and (service.spec.mode.replicated.replicas, service.autoscale_status.message)
+
+
+def test_only_services_with_autoscaling_are_planned():
+    objects = [a_scaled_service(2), a_service("plain"), a_node()]
+    autoscaler = Autoscaler(UsageCache())
+
+    changes = [ObjectChange(pb.CHANGE_KIND_CREATE, 1, None, value) for value in objects]
+
+    assert [list(autoscaler.keys(change)) for change in changes] == [["web"], [], []]
+    assert list(autoscaler.all_keys(make_store(*objects).view)) == ["web"]
+
+
+def test_a_service_is_looked_at_every_fifteen_seconds_while_it_has_autoscaling():
+    scaling = Scaling(a_scaled_service(2))
+    assert scaling.plan(0.5).requeue == NOW + timedelta(seconds=15)
+
+    scaling.view.services.put(a_service("web", 2, id="web"))
+    assert (scaling.plan(1).requeue, scaling.step(1)) == (None, None)
+
+    scaling.view.services.remove("web")
+    assert (scaling.plan(1).requeue, scaling.step(1)) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "cpus", "expected"),
+    [
+        (1, 2.0, (4, "scaled from 1 to 4 replicas: the allowed range is 2 to 8")),
+        (2, 1.0, (4, "scaled from 2 to 4 replicas: tasks used 100% of their CPUs, the target is 50%")),
+        (3, 0.756, (5, "scaled from 3 to 5 replicas: tasks used 76% of their CPUs, the target is 50%")),
+        (7, 1.0, (8, "scaled from 7 to 8 replicas: tasks used 100% of their CPUs, the target is 50%")),
+        (8, 0.25, (4, "scaled from 8 to 4 replicas: tasks used 25% of their CPUs, the target is 50%")),
+        (9, 0.5, (8, "scaled from 9 to 8 replicas: the allowed range is 2 to 8")),
+        (8, 1.0, (8, "needs more than its maximum of 8 replicas")),
+        (8, 0.5, None),
+        (2, 0.1, None),
+    ],
+)
+def test_a_step_stays_within_the_bounds_and_says_why_it_was_taken(replicas, cpus, expected):
+    scaling = Scaling(a_scaled_service(replicas))
+    scaling.plan(cpus)
+
+    assert scaling.step(cpus, 300) == expected
+
+
+def test_hundreds_of_replicas_that_meet_the_target_are_left_alone():
+    assert Scaling(a_scaled_service(300, max=400)).step(0.5) is None
+
+
+@pytest.mark.parametrize(("reserved", "limit", "replicas"), [(1, 2, 8), (0, 2, 6), (0, 0, 8)])
+def test_use_is_measured_against_the_reservation_or_else_the_limit_or_one_cpu(reserved, limit, replicas):
+    resources = {"reservations": {"nano_cpus": reserved * 10**9}, "limits": {"nano_cpus": limit * 10**9}}
+
+    assert Scaling(a_scaled_service(4, template={"resources": resources})).step(1.5)[0] == replicas
+
+
+def test_the_next_step_comes_a_whole_interval_after_the_last():
+    scaling = Scaling(a_scaled_service(2))
+    scaling.view.services.put(scaling.written(scaling.plan(2)))
+
+    assert scaling.step(4, 14.999) is None
+    assert scaling.step(4, 15)[0] == 8
+
+
+@pytest.mark.parametrize(("window_ns", "seconds"), [(0, 300), (10 * 10**9, 10)])
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_new_leader_removes_replicas_only_after_a_whole_window(window_ns, seconds, late):
+    scaling = Scaling(a_scaled_service(6, window_ns=window_ns))
+
+    assert scaling.step(0.1) is None
+    assert scaling.step(0.1, seconds - 0.001) is None
+    assert scaling.step(0.1, seconds + late)[0] == 2
+
+
+def test_replicas_fall_to_the_most_that_were_needed_in_the_window_and_never_rise_for_that():
+    scaling = Scaling(a_scaled_service(6))
+    scaling.plan(1.0)
+    assert scaling.step(0.25, 200) is None
+
+    assert scaling.step(0.1, 400)[0] == 3
+
+
+def test_the_window_begins_anew_when_autoscaling_is_turned_on_again():
+    scaling = Scaling(a_scaled_service(6))
+    scaling.plan(0.1)
+    scaling.view.services.put(a_service("web", 6, id="web"))
+    scaling.plan(0.1, 100)
+
+    scaling.view.services.put(a_scaled_service(6))
+
+    assert scaling.step(0.1, 300) is None
+
+
+PRIVILEGED = {"container_spec": {"privileges": {"privileged": True}}}
+
+
+@pytest.mark.parametrize("before", ["", "scaled from 4 to 8 replicas"])
+@pytest.mark.parametrize(
+    ("replicas", "template", "reason"),
+    [(8, None, "needs more than its maximum"), (4, PRIVILEGED, "needs more replicas, but this cluster")],
+)
+def test_why_there_are_no_more_replicas_is_stored_once(replicas, template, reason, before):
+    count, message = Scaling(a_scaled_service(replicas, template=template, message=before)).step(1)
+
+    assert count == replicas and message.startswith(reason)
+    assert Scaling(a_scaled_service(replicas, template=template, message=message)).step(1) is None
+
+
+def test_privileges_that_are_not_allowed_only_keep_a_service_from_growing():
+    assert Scaling(a_scaled_service(4, template=PRIVILEGED)).step(0.5) is None
+    assert Scaling(a_scaled_service(9, template=PRIVILEGED)).step(0.5)[0] == 8
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "is_taken"),
+    [(None, False), (a_scaled_service(3), False), (a_scaled_service(2, message="other"), True)],
+)
+def test_a_step_is_dropped_if_the_service_was_removed_or_scaled_since_the_plan(meanwhile, is_taken):
+    scaling = Scaling(a_scaled_service(2))
+    plan = scaling.plan(1)
+
+    scaling.view.services.remove("web")
+    if meanwhile is not None:
+        scaling.view.services.put(meanwhile)
+
+    assert (scaling.written(plan) is not None) == is_taken
+
+
+@pytest.mark.parametrize(
+    ("previous", "replicas"),
+    [
+        (a_scaled_service(2), 4),
+        (a_scaled_service(2, max=3), 3),
+        (a_scaled_service(6, min=5), 5),
+        (a_service(), 1),
+    ],
+)
+def test_the_spec_for_a_rollback_follows_within_its_own_bounds_if_it_has_any(previous, replicas):
+    service = a_scaled_service(2)
+    service.previous_spec.CopyFrom(previous.spec)
+    scaling = Scaling(service)
+
+    assert scaling.written(scaling.plan(1)).previous_spec.mode.replicated.replicas == replicas

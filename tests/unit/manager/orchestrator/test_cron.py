@@ -8,7 +8,11 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import has_completed
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.cron import plan_schedule
+from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
 from tests.builders import GIB, NOW, a_global_job, a_job, a_node
 from tests.unit.manager.harness import Cluster
 
@@ -262,3 +266,82 @@ def test_a_restored_swarm_skips_its_runs_until_it_is_resumed() -> None:
         cluster.run(60 * 5)
 
         assert runs(cluster) == ["03:15"]
+
+
+def at(time):
+    return datetime.fromisoformat(f"2026-01-02 {time}Z")
+
+
+def planned(now, due, schedule=EVERY_FIVE, *, is_running=False, earlier=0, meanwhile=None):
+    """Plans a job whose newest run is number 200. Returns its status if that changes, and the next look."""
+    job = a_job(schedule=schedule, id="job")
+    job.job_status.job_iteration.index = 200
+    job.job_status.last_execution.FromDatetime(at("02:00"))
+    job.job_status.earlier_iterations.extend(range(earlier))
+    if due:
+        job.job_status.next_run.FromDatetime(at(due))
+    view, plan = Tables(), ReconcilePlan()
+    view.services.put(job)
+    plan_schedule(PlanContext(view, job, at(now)), schedule, is_running=is_running, plan=plan)
+    if meanwhile is not None:
+        view.services.put(meanwhile)
+    tx = Transaction(view, str)
+    for edit in plan.edits:
+        edit(tx)
+    return tx.get(pb.Service, "job").job_status if tx.changes else None, plan.requeue
+
+
+@pytest.mark.parametrize(("now", "due"), [("03:04:59.999", "03:05"), ("03:04", "03:10"), ("03:04", "03:05")])
+def test_a_run_is_waited_for_also_if_a_clock_that_was_a_minute_ahead_has_set_its_time(now, due):
+    assert planned(now, due) == (None, at(due))
+
+
+@pytest.mark.parametrize(("now", "due"), [("03:04:59", ""), ("03:03:59", "03:10")])
+def test_a_time_that_is_missing_or_too_far_off_is_set_without_a_run(now, due):
+    status, _ = planned(now, due)
+
+    assert (status.next_run.ToDatetime(UTC), status.job_iteration.index) == (at("03:05"), 200)
+
+
+@pytest.mark.parametrize(
+    ("now", "run", "skipped"),
+    [
+        ("03:05", 201, ""),
+        ("03:05:59.999", 201, ""),
+        ("03:06:00.001", 200, "2026-01-02 03:05:00 UTC: no manager led at that time"),
+    ],
+)
+def test_a_run_begins_from_its_time_on_for_a_minute(now, run, skipped):
+    status, _ = planned(now, "03:05")
+
+    assert (status.job_iteration.index, status.skipped) == (run, skipped)
+    assert status.next_run.ToDatetime(UTC) == at("03:10")
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "is_running", "earlier", "earlier_after", "reason"),
+    [
+        (pb.SCHEDULE_CONCURRENCY_FORBID, True, 0, 0, "the previous run had not ended"),
+        (pb.SCHEDULE_CONCURRENCY_REPLACE, True, 1, 0, ""),
+        (pb.SCHEDULE_CONCURRENCY_ALLOW, False, 0, 0, ""),
+        (pb.SCHEDULE_CONCURRENCY_ALLOW, False, 99, 0, ""),
+        (pb.SCHEDULE_CONCURRENCY_ALLOW, True, 98, 99, ""),
+        (pb.SCHEDULE_CONCURRENCY_ALLOW, True, 99, 99, "100 earlier runs had not ended"),
+        (pb.SCHEDULE_CONCURRENCY_ALLOW, True, 100, 100, "100 earlier runs had not ended"),
+    ],
+)
+def test_up_to_a_hundred_runs_go_on_at_once_if_allowed(
+    concurrency, is_running, earlier, earlier_after, reason
+):
+    schedule = every_five(concurrency=concurrency)
+
+    status, _ = planned("03:05", "03:05", schedule, is_running=is_running, earlier=earlier)
+
+    assert status.skipped.partition("UTC: ")[2] == reason
+    assert status.job_iteration.index == (200 if reason else 201)
+    assert len(status.earlier_iterations) == earlier_after
+
+
+@pytest.mark.parametrize("due", ["", "03:05"])
+def test_a_job_that_has_changed_since_the_plan_is_not_written(due):
+    assert planned("03:05", due, meanwhile=a_job(id="job")) == (None, None)
