@@ -1,0 +1,124 @@
+"""Which of the nodes that can run a task gets it."""
+
+from collections import Counter
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.manager.scheduler.spread import Branch, spread_labels
+from swarmlet.placement.filters import Pipeline
+from swarmlet.placement.node_set import NodeInfo
+from tests.builders import NOW, a_task
+from tests.unit.manager.scheduler.states import DOWN, host, in_both_orders, running, using
+from tests.unit.manager.scheduling import a_waiting_task
+
+WEB, OTHER = using(name="web"), using(name="other")
+TASK = a_waiting_task(WEB)
+ZONE, RACK = "node.labels.zone", "node.labels.rack"
+
+
+def account(name, own=0, others=0, *, failures=0, zone="", rack="", is_full=False, **fields):
+    node = host(name, labels={"zone": zone, "rack": rack}, **fields)
+    node.description.disk.nearly_full = is_full
+    tasks = [running(service, name) for service in [WEB] * own + [OTHER] * others]
+    tasks += [a_task(WEB, state=pb.TASK_STATE_FAILED, node_id=name) for _ in range(failures)]
+    return NodeInfo(node, tasks)
+
+
+def spread(count, *accounts, over=(), replaced=None):
+    """How many of `count` new tasks each node gets."""
+    tree, pipeline, chosen = Branch(TASK, accounts, list(over), replaced or {}), Pipeline(TASK), Counter()
+
+    def steps():
+        yield from tree.grow(pipeline, NOW)
+        for _ in range(count):
+            reservation = yield from tree.take(TASK, pipeline)
+            chosen[reservation.account.id] += 1
+
+    list(steps())
+    return chosen
+
+
+@in_both_orders
+@pytest.mark.parametrize(
+    ("better", "worse"),
+    [
+        ({"others": 5}, {"own": 1}),
+        ({"own": 1, "others": 1}, {"own": 1, "others": 2}),
+        ({"failures": 4}, {"others": 1}),
+        ({"own": 9}, {"failures": 5}),
+        ({"own": 9}, {"failures": 6}),
+        ({"own": 9, "failures": 5}, {"failures": 6}),
+        ({"own": 9, "is_full": True}, {"failures": 5}),
+    ],
+)
+def test_nodes_rank_by_five_or_more_failures_then_health_then_own_tasks_then_all(here, there, better, worse):
+    assert spread(1, account(here, **better), account(there, **worse)) == {here: 1}
+
+
+def test_a_failing_node_stays_last_after_it_got_a_task():
+    assert spread(3, account("n1", failures=5), account("n2", failures=6)) == {"n1": 3}
+
+
+@pytest.mark.parametrize(("failures", "chosen"), [(0, "n2"), (5, "n1")])
+def test_a_node_that_a_trial_avoids_ranks_like_one_with_five_failures(failures, chosen):
+    avoided = account("n1")
+    avoided.avoided_by.add("web")
+
+    assert spread(1, avoided, account("n2", own=9, failures=failures)) == {chosen: 1}
+
+
+@in_both_orders
+@pytest.mark.parametrize(
+    ("tasks_here", "tasks_there", "stays"),
+    [
+        ((1, 0), (0, 1), True),
+        ((1, 1), (0, 0), False),
+        ((4, 0), (3, 1), True),
+        ((4, 0), (2, 5), False),
+        ((1, 3), (0, 2), False),
+    ],
+)
+def test_a_task_that_is_being_replaced_does_not_count(here, there, tasks_here, tasks_there, stays):
+    chosen = spread(1, account(here, *tasks_here), account(there, *tasks_there), replaced={here: 1})
+
+    assert chosen == {here if stays else there: 1}
+
+
+def test_the_first_preference_divides_the_tasks_and_the_second_each_share():
+    crowded = [account(name, zone="east", rack="r1") for name in ("n1", "n2", "n3")]
+    others = [account("n4", zone="east", rack="r2"), account("n5", zone="west", rack="r3")]
+
+    assert spread(12, *crowded, *others, over=[ZONE, RACK]) == {"n1": 1, "n2": 1, "n3": 1, "n4": 3, "n5": 6}
+
+
+@in_both_orders
+@pytest.mark.parametrize("over", [[ZONE], [ZONE, RACK]])
+def test_a_zone_with_fewer_tasks_catches_up_first(here, there, over):
+    accounts = account(here, 1, zone=here), account(there, 4, zone=there)
+
+    assert spread(5, *accounts, over=over) == {here: 4, there: 1}
+
+
+@pytest.mark.parametrize("over", [[ZONE], [ZONE, RACK]])
+@pytest.mark.parametrize(("neighbour", "expected"), [({}, {"n2": 2, "n3": 2}), (DOWN, {"n3": 4})])
+def test_a_zone_gets_its_share_while_it_has_a_healthy_node(over, neighbour, expected):
+    east = account("n1", zone="east", rack="r1", is_full=True), account("n2", zone="east", **neighbour)
+
+    assert spread(4, *east, account("n3", zone="west"), over=over) == expected
+
+
+@pytest.mark.parametrize(
+    ("count", "fields", "pauses"),
+    [(99, {}, 0), (100, {}, 1), (200, {}, 2), (100, DOWN, 2), (101, DOWN, 3)],
+)
+def test_planning_may_pause_for_each_hundred_nodes_that_it_ranks_or_rejects(count, fields, pauses):
+    tree = Branch(TASK, [account("n1", **fields)] * count, [], {})
+
+    assert len(list(tree.grow(Pipeline(TASK), NOW))) == pauses
+
+
+def test_a_preference_for_an_unknown_key_is_ignored():
+    preferences = [{"spread": {"spread_descriptor": key}} for key in ("nonsense", ZONE)]
+
+    assert spread_labels(a_waiting_task(using(preferences=preferences))) == [ZONE]
