@@ -2,9 +2,34 @@
 
 from __future__ import annotations
 
+import pytest
+
 from swarmlet.api import pb
-from tests.builders import GIB, a_global_service, a_node
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.networks import ATTACHED_RUNTIME
+from swarmlet.manager.orchestrator.services import GLOBAL
+from tests.builders import (
+    GIB,
+    a_global_service,
+    a_node,
+    a_task,
+    make_store,
+)
 from tests.unit.manager.harness import Cluster
+from tests.unit.manager.orchestrator.one_plan import (
+    FAILED,
+    NEVER_RESTARTED,
+    NODES,
+    OUTDATED,
+    SHUTDOWN,
+    commit,
+    constrained,
+    effects_of,
+    held_back,
+    merged,
+    planned,
+    with_nodes,
+)
 
 
 def on_nodes(cluster: Cluster) -> set[str]:
@@ -192,3 +217,75 @@ def test_a_node_that_had_no_room_before_does_not_keep_the_others_from_being_upda
 
         assert cluster.images("agent") == ["image:2"] * 2
         assert cluster.service("agent").update_status.state == pb.UPDATE_STATE_COMPLETED
+
+
+AGENT = a_global_service("agent", id="agent")
+
+
+def test_nodes_that_are_down_paused_drained_or_shutting_down_get_no_task():
+    effects = effects_of(GLOBAL, with_nodes(AGENT), "agent")
+
+    assert effects == [f"create agent.{name}" for name in ("a", "b", "c", "disconnected", "unknown")]
+
+
+@pytest.mark.parametrize(
+    ("node_id", "fields", "verbs"),
+    [
+        ("a", {}, []),
+        ("a", {"state": FAILED}, ["create", "shutdown"]),
+        ("a", {"state": FAILED, "desired": SHUTDOWN}, ["create"]),
+        ("a", {"state": FAILED, "desired": SHUTDOWN, "spec": NEVER_RESTARTED}, []),
+        ("a", {"desired": SHUTDOWN, "may_return": True}, []),
+        ("paused", {}, []),
+        ("paused", {"state": FAILED}, ["shutdown"]),
+        ("paused", {"state": FAILED, "desired": SHUTDOWN}, []),
+        ("drained", {}, ["shutdown"]),
+        ("drained", {"desired": SHUTDOWN}, []),
+        ("down", {}, ["shutdown"]),
+        ("removed", {"state": FAILED, "desired": SHUTDOWN}, ["remove"]),
+    ],
+)
+def test_the_slot_of_a_node_gets_the_edits_that_it_needs_and_no_others(node_id, fields, verbs):
+    task = a_task(AGENT, 0, node_id=node_id, **fields)
+    service = merged(AGENT, spec={"task_template": task.spec})
+    store = make_store(service, task, *(node for node in NODES.values() if node.id == node_id))
+
+    edits = planned(GLOBAL, store, "agent").edits
+
+    assert bool(edits) == bool(verbs)
+    assert commit(store, edits) == [f"{verb} agent.{node_id}" for verb in verbs]
+
+
+def test_an_outdated_task_begins_an_update():
+    store = make_store(AGENT, NODES["a"], a_task(AGENT, 0, node_id="a", **OUTDATED))
+
+    assert effects_of(GLOBAL, store, "agent") == []
+    assert store.view.services.get("agent").update_status.state == pb.UPDATE_STATE_UPDATING
+
+
+CANARY = {"spec": constrained("node.id==b")}
+STABLE = {"spec": merged(constrained("node.id==a"), **OUTDATED["spec"])}
+
+
+@pytest.mark.parametrize(
+    ("node_id", "fields", "effects"),
+    [
+        ("a", STABLE, []),
+        ("b", CANARY, ["create agent.a"]),
+        ("b", CANARY | {"desired": SHUTDOWN}, ["create agent.a"]),
+        ("b", STABLE, ["create agent.a", "shutdown agent.b"]),
+    ],
+)
+def test_behind_a_closed_gate_the_stable_constraints_hold_except_for_canaries(node_id, fields, effects):
+    service = held_back(merged(AGENT, spec={"task_template": CANARY["spec"]}), constrained("node.id==a"))
+    store = with_nodes(service, a_task(AGENT, 0, node_id=node_id, **fields))
+
+    assert effects_of(GLOBAL, store, service.id) == effects
+
+
+def test_the_router_runs_only_where_routes_work_and_also_on_drained_nodes():
+    router = a_global_service("router", endpoint_spec={"is_router": True})
+    attached = {"engine": {"runtime": ATTACHED_RUNTIME}, "feature_level": FEATURE_LEVEL}
+    store = make_store(router, NODES["a"], merged(NODES["drained"], description=attached))
+
+    assert effects_of(GLOBAL, store, router.id) == ["create router.drained"]

@@ -10,8 +10,35 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import has_completed, is_occupying
 from swarmlet.manager.orchestrator.jobs import JOBS
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY
-from tests.builders import NOW, a_global_job, a_job, a_node, a_service, a_task, make_store
+from tests.builders import (
+    NOW,
+    a_global_job,
+    a_job,
+    a_node,
+    a_service,
+    a_task,
+    make_store,
+)
 from tests.unit.manager.harness import Cluster
+from tests.unit.manager.orchestrator.one_plan import (
+    ASSIGNED,
+    COMPLETE,
+    FAILED,
+    NEVER_RESTARTED,
+    NODES,
+    OUTDATED,
+    PENDING,
+    RUNNING,
+    SHUTDOWN,
+    STARTING,
+    commit,
+    constrained,
+    effects_of,
+    meanwhile,
+    merged,
+    planned,
+    with_nodes,
+)
 
 DONE = pb.TaskSpec(container_spec=pb.ContainerSpec(image="done"))
 
@@ -251,3 +278,186 @@ def test_others_have_their_turn_between_the_slots_of_a_large_job() -> None:
     steps = list(JOBS.plan(store.view, job.id, NOW).gradual)
 
     assert len(steps) >= 200
+
+
+# ---- single plans
+
+AT_WORK = {"state": RUNNING, "desired": COMPLETE, "node_id": "a", "job_iteration": {"index": 1}}
+COMPLETED = AT_WORK | {"state": COMPLETE}
+GIVEN_UP = AT_WORK | {"state": FAILED, "desired": SHUTDOWN, "spec": NEVER_RESTARTED}
+PAST = {"job_iteration": {"index": 0}}
+STOPPING = AT_WORK | PAST | {"desired": SHUTDOWN}
+LOST = {"node_id": "down"}
+NO_ROOM = {"state": PENDING, "status": {"err": "no suitable node"}}
+HALF_DONE = [(1, COMPLETED), (2, COMPLETED), (3, COMPLETED), (4, AT_WORK), (5, AT_WORK), (6, GIVEN_UP)]
+
+
+def store_of(job, tasks, newest=1, earlier=()):
+    """A store with the job in these runs, and tasks from pairs of a slot and fields."""
+    status = {"job_iteration": {"index": newest}, "earlier_iterations": earlier, "last_execution": NOW}
+    job = merged(job, id="job", job_status=status)
+    return make_store(
+        job,
+        NODES["a"],
+        NODES["down"],
+        NODES["drained"],
+        *(a_task(job, slot, **fields) for slot, fields in tasks),
+    )
+
+
+def status_of(store):
+    return store.view.services.get("job").job_status
+
+
+@pytest.mark.parametrize(
+    ("completions", "concurrent", "tasks", "filled"),
+    [
+        (3, 1, [], [1]),
+        (1, 3, [], [1]),
+        (13, 20, HALF_DONE, [7, 8, 9, 10, 11, 12, 13]),
+        (13, 5, HALF_DONE, [7, 8, 9]),
+        (13, 1, HALF_DONE, []),
+        (5, 20, HALF_DONE, []),
+        (1, 1, [(1, GIVEN_UP | {"spec": None})], [1]),
+        (3, 2, [(1, STOPPING)], [2]),
+        (1, 2, [(1, STOPPING)], []),
+        (3, 2, [(1, STOPPING | {"node_id": "drained"})], [2]),
+        (3, 2, [(1, STOPPING | LOST)], [1, 2]),
+        (3, 2, [(1, STOPPING | {"state": SHUTDOWN})], [1, 2]),
+        (3, 2, [(1, STOPPING), (1, AT_WORK)], [2]),
+        (3, 2, [(1, COMPLETED | PAST)], [1, 2]),
+    ],
+)
+def test_a_run_fills_open_slots_while_work_is_left_and_counts_tasks_that_still_stop(
+    completions, concurrent, tasks, filled
+):
+    store = store_of(a_job("job", completions, concurrent=concurrent), tasks)
+
+    edits = planned(JOBS, store, "job").edits
+
+    assert len(edits) == len(filled)
+    assert set(commit(store, edits)) == {f"create job.{slot}" for slot in filled}
+
+
+def test_a_pass_plans_a_bounded_number_of_tasks_of_a_job():
+    assert len(planned(JOBS, store_of(a_job("job", 2001), []), "job").edits) == 2000
+
+
+def test_a_run_begins_only_after_the_tasks_of_the_one_before_were_told_to_stop():
+    store = store_of(a_job("job", 3), [(1, AT_WORK | PAST), (2, COMPLETED | PAST)])
+
+    assert effects_of(JOBS, store, "job") == ["shutdown job.1"]
+
+
+REPLACED = ["create job.1", "shutdown job.1"]
+ONCE = {"spec": NEVER_RESTARTED}
+
+
+@pytest.mark.parametrize(
+    ("tasks", "effects"),
+    [
+        ([COMPLETED, AT_WORK], ["shutdown job.1"]),
+        ([AT_WORK | {"state": STARTING}], []),
+        ([AT_WORK | {"state": FAILED}], REPLACED),
+        ([AT_WORK | LOST], REPLACED),
+        ([AT_WORK | LOST | ONCE], []),
+        ([AT_WORK | LOST | ONCE | {"state": FAILED}], ["shutdown job.1"]),
+        ([AT_WORK | ONCE | {"node_id": "drained"}], ["shutdown job.1"]),
+        ([AT_WORK | ONCE, AT_WORK | LOST | ONCE], ["shutdown job.1"]),
+        ([AT_WORK | OUTDATED], []),
+        ([AT_WORK | OUTDATED | {"state": STARTING}], REPLACED),
+    ],
+)
+def test_a_task_is_replaced_if_it_fails_is_lost_or_was_updated_before_it_ran(tasks, effects):
+    store = store_of(a_job(), [(1, fields) for fields in tasks])
+
+    assert effects_of(JOBS, store, "job") == effects
+
+
+@pytest.mark.parametrize(
+    ("job", "slot", "fields", "has_ended"),
+    [
+        (a_job(), 1, COMPLETED, True),
+        (a_job(completions=0), 1, COMPLETED, True),
+        (a_job(), 1, GIVEN_UP, True),
+        (a_job(), 1, AT_WORK, False),
+        (a_job(), 1, AT_WORK | NO_ROOM, False),
+        (a_job(completions=2), 1, COMPLETED, False),
+        (a_global_job(), 0, COMPLETED, True),
+        (a_global_job(), 0, GIVEN_UP | {"spec": None}, False),
+        (a_global_job(), 0, AT_WORK | NO_ROOM, True),
+        (a_global_job(), 0, AT_WORK | {"state": PENDING}, False),
+        (a_global_job(), 0, AT_WORK | NO_ROOM | {"state": ASSIGNED}, False),
+        (a_global_job(), 0, AT_WORK | NO_ROOM | {"state": RUNNING}, False),
+    ],
+)
+def test_a_run_has_ended_when_no_slot_is_open_or_at_work(job, slot, fields, has_ended):
+    store = store_of(job, [(slot, fields)], newest=2, earlier=[1])
+
+    effects_of(JOBS, store, "job")
+
+    assert status_of(store).earlier_iterations == ([] if has_ended else [1])
+
+
+@pytest.mark.parametrize(("policy", "earlier"), [({}, []), (ONCE, [1])])
+def test_a_global_run_waits_for_a_lost_node_only_if_its_task_may_not_be_repeated(policy, earlier):
+    store = store_of(a_global_job(), [(0, COMPLETED), (0, AT_WORK | LOST | policy)], newest=2, earlier=[1])
+
+    assert effects_of(JOBS, store, "job") == ["create job.a"]
+    assert status_of(store).earlier_iterations == earlier
+
+
+def test_runs_at_the_same_time_have_different_slots_and_end_one_by_one():
+    store = store_of(a_job(), [(1, AT_WORK | PAST), (2, COMPLETED)], newest=2, earlier=[0, 1])
+
+    assert effects_of(JOBS, store, "job") == ["create job.3"]
+    assert status_of(store).earlier_iterations == [0]
+
+
+def test_a_run_stays_on_the_list_if_the_job_has_changed_since_the_plan():
+    store = store_of(a_job(), [(1, COMPLETED)], newest=2, earlier=[1])
+    edits = planned(JOBS, store, "job").edits
+
+    meanwhile(store, a_job(id="job"), {"spec": {"mode": {"replicated_job": {"total_completions": 2}}}})
+    commit(store, edits)
+
+    assert status_of(store).earlier_iterations == [1]
+
+
+@pytest.mark.parametrize(("fields", "newest"), [(COMPLETED, 2), (AT_WORK, 1)])
+def test_a_run_that_is_due_begins_only_if_the_one_before_has_ended(fields, newest):
+    job = merged(
+        a_job(schedule=pb.Schedule(cron="* * * * *")), job_status={"next_run": NOW.replace(second=0)}
+    )
+    store = store_of(job, [(1, fields)])
+
+    effects_of(JOBS, store, "job")
+
+    assert status_of(store).job_iteration.index == newest
+    assert status_of(store).next_run.ToDatetime(NOW.tzinfo) > NOW
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "removed"),
+    [
+        (None, ["remove job.3"]),
+        (pb.SCHEDULE_CONCURRENCY_FORBID, ["remove job.3"]),
+        (pb.SCHEDULE_CONCURRENCY_REPLACE, ["remove job.3"]),
+        (pb.SCHEDULE_CONCURRENCY_ALLOW, []),
+    ],
+)
+def test_history_beyond_the_slots_of_a_run_is_removed_unless_runs_may_overlap(concurrency, removed):
+    schedule = None if concurrency is None else pb.Schedule(cron="* * * * *", concurrency=concurrency)
+    store = store_of(a_job("job", 2, schedule=schedule), [(slot, COMPLETED | PAST) for slot in (1, 2, 3)])
+
+    assert effects_of(JOBS, store, "job") == ["create job.1", "create job.2", *removed]
+
+
+def test_a_global_job_runs_on_fit_nodes_and_keeps_its_history_on_all_that_exist():
+    job = a_global_job(id="job", task_template=constrained("node.id!=b"))
+    job.job_status.job_iteration.index = 1
+    past = (a_task(job, 0, **COMPLETED | PAST | {"node_id": name}) for name in ("down", "removed"))
+    store = with_nodes(job, *past, a_task(job, 0, **AT_WORK | {"node_id": "c"}))
+
+    assert effects_of(JOBS, store, "job") == ["create job.a", "remove job.removed"]
+    assert {task.slot for task in store.view.tasks} == {0}

@@ -2,14 +2,45 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import BACKUP_SERVICE
 from swarmlet.manager.orchestrator.reaper import Reaper
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import slot_key
-from tests.builders import NOW, a_node, a_service, a_task, make_store
+from tests.builders import (
+    NOW,
+    a_cluster,
+    a_job,
+    a_node,
+    a_service,
+    a_task,
+    make_store,
+)
 from tests.unit.manager.harness import Cluster
+from tests.unit.manager.orchestrator.one_plan import (
+    ASSIGNED,
+    COMPLETE,
+    FAILED,
+    NEW,
+    NODES,
+    ORPHANED,
+    PENDING,
+    REMOVE,
+    RUNNING,
+    SHUTDOWN,
+    STARTING,
+    commit,
+    effects_of,
+    meanwhile,
+    merged,
+    planned,
+    with_nodes,
+    woken,
+)
 
 SECOND = 1_000_000_000
 
@@ -143,3 +174,255 @@ async def test_a_task_that_is_given_to_a_node_while_its_service_is_removed_is_re
 
     (left,) = store.view.tasks
     assert left.desired_state == pb.TASK_STATE_REMOVE
+
+
+# ---- what wakes the reaper
+
+WEB = a_service("web", id="web")
+SLOT = ("web", 1, "")
+TASK = a_task(WEB, node_id="a")
+MAY_RETURN = merged(TASK, desired_state=SHUTDOWN, may_return=True)
+NODE = NODES["a"]
+DOWN = merged(NODE, status={"state": pb.NODE_STATE_DOWN})
+UPDATING, HELD, UPDATED = (
+    merged(WEB, update_status={"state": state})
+    for state in (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_COMPLETED)
+)
+
+
+def keeping(limit):
+    return a_cluster(spec={"orchestration": {"task_history_retention_limit": limit}})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "keys"),
+    [
+        (None, TASK, [SLOT]),
+        (TASK, TASK, []),
+        (TASK, merged(TASK, status={"state": FAILED}), [SLOT]),
+        (TASK, merged(TASK, desired_state=REMOVE), [SLOT]),
+        (merged(TASK, desired_state=REMOVE), None, []),
+        (TASK, MAY_RETURN, []),
+        (MAY_RETURN, MAY_RETURN, []),
+        (MAY_RETURN, merged(TASK, desired_state=SHUTDOWN), [("node", "a")]),
+        (None, WEB, []),
+        (WEB, None, [("service", "web")]),
+        (UPDATING, UPDATED, [("service", "web")]),
+        (UPDATING, HELD, []),
+        (UPDATED, UPDATED, []),
+        (NODE, DOWN, [("node", "a")]),
+        (DOWN, NODE, [("node", "a")]),
+        (NODE, None, [("node", "a")]),
+        (NODES["unknown"], NODES["disconnected"], []),
+        (keeping(5), keeping(1), [("service", "")]),
+        (keeping(5), keeping(5), []),
+    ],
+)
+def test_the_reaper_wakes_when_less_may_be_kept_or_a_node_is_lost_or_back(old, new, keys):
+    assert woken(Reaper(), old, new) == keys
+
+
+def test_a_new_leader_looks_at_every_slot_and_at_lost_nodes_with_tasks():
+    store = with_nodes(*(a_task(WEB, node_id=node_id) for node_id in ("a", "down", "removed")))
+
+    assert list(Reaper().all_keys(store.view)) == [SLOT, ("node", "down"), ("node", "removed")]
+
+
+@pytest.mark.parametrize(
+    ("service_id", "effects"), [("web", ["delete web.1"]), ("", ["delete db.1", "delete web.1"])]
+)
+def test_the_slots_of_one_service_or_of_all_are_planned(service_id, effects):
+    store = make_store(a_task(WEB, 1, FAILED), a_task(a_service("db"), 1, FAILED))
+
+    assert effects_of(Reaper(), store, ("service", service_id)) == effects
+    assert planned(Reaper(), store, SLOT).edits == []
+
+
+# ---- lost nodes
+
+DAY = timedelta(hours=24)
+REPORTED = {"err": "unhealthy", "message": "started", "endpoint_addresses": [{}]}
+
+
+@pytest.mark.parametrize(
+    ("down_for", "state", "requeue"),
+    [(DAY - timedelta(seconds=1), RUNNING, NOW + DAY), (DAY, ORPHANED, None), (2 * DAY, ORPHANED, None)],
+)
+def test_tasks_are_given_up_once_their_node_has_been_down_for_a_day(down_for, state, requeue):
+    reaper, store = Reaper(), make_store(DOWN, TASK)
+    planned(reaper, store, ("node", "a"))
+
+    plan = planned(reaper, store, ("node", "a"), NOW + down_for)
+    commit(store, plan.edits)
+
+    assert (store.view.tasks.get(TASK.id).status.state, plan.requeue) == (state, requeue)
+
+
+def test_a_node_that_was_back_has_a_full_day_again():
+    reaper = Reaper()
+    planned(reaper, make_store(DOWN, TASK), ("node", "a"))
+
+    back = planned(reaper, make_store(NODE, TASK), ("node", "a"))
+    down_again = planned(reaper, make_store(DOWN, TASK), ("node", "a"), NOW + DAY)
+
+    assert (back.edits, back.requeue) == ([], None)
+    assert (down_again.edits, down_again.requeue) == ([], NOW + 2 * DAY)
+
+
+def after_a_day(store):
+    reaper = Reaper()
+    planned(reaper, store, ("node", "a"))
+    return planned(reaper, store, ("node", "a"), NOW + DAY).edits
+
+
+@pytest.mark.parametrize(
+    ("nodes", "err", "message"),
+    [([DOWN], "unhealthy", "started"), ([], "", "Task belonged to a node that has been deleted")],
+)
+def test_an_orphan_loses_its_addresses_and_says_if_its_node_was_removed(nodes, err, message):
+    store = make_store(*nodes, merged(TASK, status=REPORTED))
+
+    commit(store, after_a_day(store))
+
+    status = pb.TaskStatus(state=ORPHANED, err=err, message=message, timestamp=NOW + DAY)
+    assert store.view.tasks.get(TASK.id).status == status
+
+
+@pytest.mark.parametrize(("nodes", "state"), [([DOWN], RUNNING), ([], ORPHANED)])
+def test_a_task_that_may_return_waits_until_its_node_is_removed(nodes, state):
+    store = make_store(*nodes, MAY_RETURN)
+
+    commit(store, after_a_day(store))
+
+    assert store.view.tasks.get(TASK.id).status.state == state
+
+
+@pytest.mark.parametrize(
+    ("value", "change"),
+    [
+        (TASK, None),
+        (TASK, {"status": {"state": COMPLETE}}),
+        (DOWN, {"status": {"state": pb.NODE_STATE_READY}}),
+    ],
+)
+def test_a_task_is_not_given_up_if_it_has_ended_or_its_node_is_back_since_the_plan(value, change):
+    store = make_store(DOWN, TASK)
+    edits = after_a_day(store)
+
+    meanwhile(store, value, change)
+
+    assert edits
+    assert commit(store, edits) == []
+
+
+# ---- removal and history
+
+
+@pytest.mark.parametrize(
+    ("state", "desired", "of_service", "of_removed_service"),
+    [
+        (NEW, REMOVE, ["delete"], ["delete"]),
+        (PENDING, REMOVE, ["delete"], ["delete"]),
+        (ASSIGNED, REMOVE, [], []),
+        (RUNNING, REMOVE, [], []),
+        (SHUTDOWN, REMOVE, ["delete"], ["delete"]),
+        (PENDING, RUNNING, [], ["delete"]),
+        (RUNNING, RUNNING, [], ["remove"]),
+        (RUNNING, SHUTDOWN, [], ["remove"]),
+        (FAILED, SHUTDOWN, [], ["delete"]),
+    ],
+)
+def test_a_task_is_deleted_once_it_is_to_be_removed_and_no_node_runs_it(
+    state, desired, of_service, of_removed_service
+):
+    for service_id, verbs in (
+        ("web", of_service),
+        (BACKUP_SERVICE, of_service),
+        ("gone", of_removed_service),
+    ):
+        task = a_task(WEB, 1, state, desired, service_id=service_id)
+        store = make_store(WEB, task)
+
+        edits = planned(Reaper(), store, slot_key(task)).edits
+
+        assert len(edits) == len(verbs)
+        assert commit(store, edits) == [f"{verb} web.1" for verb in verbs]
+
+
+@pytest.mark.parametrize(
+    ("services", "state", "change"),
+    [
+        ([], PENDING, None),
+        ([], PENDING, {"status": {"state": ASSIGNED}}),
+        ([WEB], PENDING, None),
+        ([WEB], PENDING, {"status": {"state": ASSIGNED}}),
+        ([WEB], FAILED, {"desired_state": RUNNING}),
+    ],
+)
+def test_a_task_that_is_gone_assigned_or_wanted_since_the_plan_is_not_deleted(services, state, change):
+    task = a_task(WEB, 1, state, REMOVE)
+    store = make_store(*services, task)
+    edits = planned(Reaper(), store, SLOT).edits
+
+    meanwhile(store, task, change)
+
+    assert edits
+    assert commit(store, edits) == []
+
+
+def history_left(service, clusters, ends, newest=None):
+    """Which of a slot's tasks that ended so are kept, counted from 1, when a newest one has these fields."""
+    ended = [a_task(service, 1, state, SHUTDOWN) for state in ends]
+    store = make_store(service, *clusters, a_task(service, **newest or {}), *reversed(ended))
+    effects_of(Reaper(), store, SLOT)
+    return [number for number, task in enumerate(ended, 1) if store.view.tasks.get(task.id)]
+
+
+@pytest.mark.parametrize(
+    ("clusters", "ended", "left"),
+    [
+        ([], 6, [2, 3, 4, 5, 6]),
+        ([a_cluster()], 6, [2, 3, 4, 5, 6]),
+        ([keeping(2)], 7, [6, 7]),
+        ([keeping(1)], 4, [4]),
+        ([keeping(3)], 2, [1, 2]),
+        ([keeping(0)], 1, []),
+        ([keeping(-1)], 3, [1, 2, 3]),
+    ],
+)
+def test_the_newest_tasks_that_ended_are_kept_up_to_the_limit(clusters, ended, left):
+    assert history_left(WEB, clusters, [FAILED] * ended) == left
+
+
+@pytest.mark.parametrize(("limit", "left"), [(0, [3]), (2, [2, 3]), (-1, [1, 2, 3])])
+@pytest.mark.parametrize(
+    ("service", "newest"),
+    [(UPDATING, {}), (WEB, {"state": STARTING}), (WEB, {"state": FAILED}), (WEB, {"desired": SHUTDOWN})],
+)
+def test_at_least_one_ended_task_is_kept_until_another_runs_and_no_update_does(service, newest, limit, left):
+    assert history_left(service, [keeping(limit)], [FAILED] * 3, newest) == left
+
+
+@pytest.mark.parametrize(("attempts", "left"), [(0, [7]), (1, [4, 5, 7]), (2, [3, 4, 5, 7])])
+def test_tasks_that_were_stopped_do_not_push_counted_attempts_out_of_the_history(attempts, left):
+    service = merged(WEB, spec={"task_template": {"restart_policy": {"max_attempts": attempts}}})
+
+    assert history_left(service, [keeping(1)], [FAILED] * 5 + [SHUTDOWN] * 2) == left
+
+
+@pytest.mark.parametrize(
+    ("newest", "is_history"),
+    [
+        ({"state": FAILED, "desired": SHUTDOWN, "job_iteration": {"index": 1}}, True),
+        ({"state": COMPLETE, "desired": COMPLETE, "job_iteration": {"index": 0}}, True),
+        ({"state": COMPLETE, "desired": COMPLETE, "job_iteration": {"index": 1}}, False),
+        ({"state": FAILED, "desired": COMPLETE}, False),
+        ({"state": FAILED, "desired": REMOVE}, False),
+        ({"state": FAILED, "desired": SHUTDOWN, "may_return": True}, False),
+        ({"state": RUNNING, "desired": SHUTDOWN}, False),
+    ],
+)
+def test_only_a_task_that_has_ended_and_has_no_further_part_counts_as_history(newest, is_history):
+    job = merged(a_job(id="web"), job_status={"job_iteration": {"index": 1}})
+
+    assert history_left(job, [keeping(1)], [FAILED], newest) == ([] if is_history else [1])

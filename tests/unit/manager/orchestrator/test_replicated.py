@@ -8,10 +8,28 @@ from copy import deepcopy
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, REPLICATED
+from swarmlet.manager.orchestrator.services import REPLICATED
 from swarmlet.stack.tasks import task_changes
-from tests.builders import NOW, a_node, a_service, a_task, make_store
+from tests.builders import (
+    NOW,
+    a_node,
+    a_service,
+    a_task,
+    make_store,
+)
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
+from tests.unit.manager.orchestrator.one_plan import (
+    FAILED,
+    NEVER_RESTARTED,
+    OUTDATED,
+    REMOVE,
+    SHUTDOWN,
+    STARTING,
+    effects_of,
+    held_back,
+    planned,
+    with_nodes,
+)
 
 
 def test_a_new_service_gets_one_running_task_per_replica() -> None:
@@ -233,11 +251,93 @@ def test_others_have_their_turn_between_the_slots_of_a_large_service() -> None:
     assert len(steps) >= 100
 
 
-def test_a_pass_plans_a_bounded_number_of_new_tasks() -> None:
-    service = a_service("web", replicas=100_000)
-    with Cluster(a_node(), service) as cluster:
-        plan = REPLICATED.plan(cluster.view, service.id, cluster.now)
-        assert not any(plan.gradual)
+@pytest.mark.parametrize(
+    ("replicas", "edits", "requeue"), [(3, 3, None), (2000, 2000, None), (2001, 2000, NOW)]
+)
+def test_a_pass_plans_a_bounded_number_of_new_tasks(replicas, edits, requeue) -> None:
+    plan = planned(REPLICATED, make_store(a_service("web", replicas, id="web")), "web")
 
-        assert len(plan.edits) == NEW_SLOTS_PER_PASS_MAX
-        assert plan.requeue == cluster.now
+    assert (len(plan.edits), plan.requeue) == (edits, requeue)
+
+
+A, B, C = ({"node_id": name} for name in "abc")
+ENDED = {"state": FAILED, "desired": SHUTDOWN}
+
+
+@pytest.mark.parametrize(
+    ("replicas", "slots", "effects"),
+    [
+        (2, {1: [A], 2: [A]}, []),
+        (3, {3: [A], 1: [A]}, ["create web.2"]),
+        (5, {2: [A], 7: [A]}, ["create web.1", "create web.3", "create web.4"]),
+        (1, {2: [A | OUTDATED]}, []),
+        (1, {1: [ENDED]}, ["create web.1"]),
+        (1, {2: [ENDED]}, ["create web.1", "remove web.2"]),
+        (1, {2: [ENDED | {"spec": NEVER_RESTARTED}]}, []),
+        (1, {1: [A | {"state": FAILED}]}, ["create web.1", "shutdown web.1"]),
+    ],
+)
+def test_missing_replicas_take_the_lowest_slots_that_are_neither_in_use_nor_given_up(
+    replicas, slots, effects
+):
+    assert scaled(a_service("web", replicas), slots) == effects
+
+
+@pytest.mark.parametrize(
+    ("slots", "removed"),
+    [
+        ({3: [A], 2: [A], 1: [A]}, 3),
+        ({1: [A], 2: [A], 3: [B]}, 2),
+        ({1: [A], 2: [A], 3: [A], 4: [B], 5: [B]}, 3),
+        ({1: [A | OUTDATED], 2: [B]}, 2),
+        ({1: [A | {"state": STARTING}], 2: [B], 3: [B]}, 1),
+        ({1: [{"node_id": "drained"}], 2: [B], 3: [B]}, 1),
+        ({1: [A, B | OUTDATED], 2: [A], 3: [B]}, 2),
+        ({1: [B], 2: [A, B | OUTDATED], 3: [C]}, 3),
+    ],
+)
+def test_the_slot_to_go_is_an_idle_one_else_the_highest_on_the_fullest_node(slots, removed):
+    effects = scaled(a_service("web", len(slots) - 1), slots)
+
+    assert [each for each in effects if each.startswith("remove")] == [f"remove web.{removed}"]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "effects"),
+    [(1, ["remove web.2", "remove web.3"]), (2, ["remove web.3"]), (3, []), (4, ["create web.4"])],
+)
+def test_replicas_with_an_identity_go_from_the_highest_down(replicas, effects):
+    service = a_service("web", replicas, task_template={"container_spec": {"hostname": "web-{{.Task.Slot}}"}})
+
+    assert scaled(service, {3: [B], 2: [A], 1: [A | {"state": STARTING}]}) == effects
+
+
+def test_a_slot_that_is_being_removed_needs_no_further_edit():
+    service = a_service("web", 0)
+    store = make_store(service, a_task(service, desired=REMOVE))
+
+    assert planned(REPLICATED, store, service.id).edits == []
+
+
+def test_a_new_spec_is_shown_to_its_gate_before_any_task_is_made():
+    service = a_service("web", canary={"tasks": 1})
+    store = make_store(service)
+
+    passes = [effects_of(REPLICATED, store, service.id) for _ in range(2)]
+
+    assert passes == [[], ["create web.1"]]
+
+
+def test_behind_a_closed_gate_slots_are_filled_only_if_there_is_a_stable_revision():
+    service = held_back(a_service("web"))
+    assert scaled(service, {}) == ["create web.1"]
+
+    service.gate.ClearField("stable")
+
+    assert planned(REPLICATED, make_store(service), service.id).edits == []
+
+
+def scaled(service, slots):
+    """What one plan does to a service whose slots have tasks with these fields."""
+    tasks = [a_task(service, number, **fields) for number, slot in slots.items() for fields in slot]
+    return effects_of(REPLICATED, with_nodes(service, *tasks), service.id)
