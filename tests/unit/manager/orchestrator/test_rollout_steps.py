@@ -244,7 +244,9 @@ def test_a_rollback_completes_as_a_rollback():
     },
 )
 def test_a_task_that_ends_early_or_finds_no_node_pauses_the_update(task, began, pauses):
-    status = rolled(web(began=began), old(), task).status
+    restarted = [new(1, STARTING, created=-1)] if task.status.state == FAILED else []
+
+    status = rolled(web(began=began), old(), task, *restarted).status
 
     assert (status.state == PAUSED) == pauses
     assert not status.cannot_roll_back
@@ -294,6 +296,7 @@ def test_lack_of_room_is_a_failure_only_in_a_slot_that_had_room(before, pauses):
         "1 of 4": ([gone(), crashed(), gone(2), new(2), old(3), old(4)], 0.25, False),
         "1 of 4, below": ([gone(), crashed(), gone(2), new(2), old(3), old(4)], 0.5, False),
         "1 of 3 and an added one": ([gone(), crashed(), new(2), old(3), old(4)], 0.25, True),
+        "1 of 1 and one without room": ([gone(), crashed(), unplaced(old, 2), unplaced(new, 2)], 0.5, True),
         "an added one": ([crashed(), new()], 0.5, True),
         "an added one, all may fail": ([crashed(), new()], 1, False),
     },
