@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import cache_from_source
 from pathlib import Path
 
@@ -28,10 +29,13 @@ MEMORY_BYTES_MAX = 8 << 30
 SECONDS_FACTOR = 4
 """A mutant is taken to loop once its tests have used this many times their usual processor time."""
 START_SECONDS = 20
+HANG_SECONDS = 900
+"""For a run that neither works nor ends, as when a thread outlives the tests."""
 
 _PLUGINS = ("pytest_asyncio.plugin", "pytest_timeout", "tools.mutation.plugin", "no:cacheprovider")
 _PYTEST = (sys.executable, "-m", "pytest", "-qx", "--tb=line", "-rfE", *(f"-p{name}" for name in _PLUGINS))
 _ENVIRONMENT = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
+_run = partial(subprocess.run, env=_ENVIRONMENT, capture_output=True, text=True)
 
 
 @dataclass(frozen=True)
@@ -54,9 +58,7 @@ def record(files: Sequence[str], sources: Sequence[str], jobs: int) -> list[Reco
     def run(batch: Sequence[str]) -> None:
         with tempfile.NamedTemporaryFile() as output:
             options = [f"--record={output.name}", *(f"--record-in={source}" for source in sources)]
-            done = subprocess.run(
-                [*_PYTEST, *options, *batch], env=_ENVIRONMENT, capture_output=True, text=True
-            )
+            done = _run([*_PYTEST, *options, *batch])
             if done.returncode != 0:
                 sys.exit(f"the tests fail without a mutant:\n{done.stdout}{done.stderr}")
             tests = json.load(output)
@@ -114,9 +116,9 @@ class Copy:
         source = Path(mutant.path).read_text(encoding="utf-8")
         self._write(mutant.path, mutant.apply(source))
         try:
-            done = subprocess.run(
-                command, cwd=self._directory, env=_ENVIRONMENT, capture_output=True, text=True
-            )
+            done = _run(command, cwd=self._directory, timeout=HANG_SECONDS)
+        except subprocess.TimeoutExpired:
+            return "a hang"
         finally:
             self._write(mutant.path, source)
         if done.returncode == pytest.ExitCode.OK:
