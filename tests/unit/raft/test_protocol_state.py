@@ -138,11 +138,13 @@ def test_a_log_is_kept_only_if_it_has_the_last_entry_of_the_snapshot(indices, te
 
 
 @pytest.mark.parametrize(
-    ("first", "snapshot"), [(2, None), (3, None), (6, Snapshot(5, 1005, [])), (7, Snapshot(5, 1005, []))]
+    ("first", "snapshot"), [(2, None), (3, None), (6, Snapshot(5, 1, [])), (7, Snapshot(5, 1, []))]
 )
 def test_a_log_with_a_gap_before_it_is_refused(first, snapshot):
+    journal = DiskJournal(Disk([(NOOP, index, 1) for index in range(first, 10)]))
+
     with pytest.raises(JournalCorrupt, match=rf"begins at entry {first}\b"):
-        fit_log_to_snapshot(journal_of(range(first, 10)), snapshot)
+        fit_log_to_snapshot(journal, snapshot)
 
 
 def test_commands_are_told_apart_by_their_first_256_bytes():
