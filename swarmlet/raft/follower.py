@@ -24,9 +24,6 @@ class FollowerRole(Elections):
         if previous < self.commit_index:
             # Committed entries must match the leader's: only those after them may be replaced.
             entries = [e for e in entries if e[1] > self.commit_index]
-            previous = min(self.commit_index, last)
-            own = self._entry(previous)
-            previous_term = own[2] if own is not None else previous_term
         elif (own := self._entry(previous)) is None or own[2] != previous_term:
             self._reject(sender, append, own)
             return

@@ -90,11 +90,13 @@ def decoded(parts: Iterable[bytes], source: str) -> tuple[Snapshot, Iterator[byt
     if header_bytes > HEADER_BYTES_MAX:
         raise SnapshotCorrupt(f"{source} has an unreadable header")
     buffer = _take(stream, buffer, start + header_bytes)
+    if len(buffer) < start + header_bytes:
+        raise SnapshotCorrupt(f"{source} ends within its header")
     try:
         header = pb.SnapshotHeader.FromString(buffer[start : start + header_bytes])
     except DecodeError as error:
         raise SnapshotCorrupt(f"{source} has an unreadable header") from error
-    if len(buffer) < start + header_bytes or header.format != FORMAT:
+    if header.format != FORMAT:
         raise SnapshotCorrupt(f"{source} has format {header.format}; this version reads format {FORMAT}")
     digest = hashlib.sha256(buffer[: start + header_bytes])
     snapshot = Snapshot(header.last_index, header.last_term, list(header.members), header.generation)

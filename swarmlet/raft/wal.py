@@ -96,7 +96,6 @@ class Journal:
         """In this term."""
         self.commit_index = 1
         """On disk it is as it was at the last `note_commit`."""
-        self._commit_noted = 1
         self._pending: list[bytes] = []
         self.term_pending = False
         """Whether the term or the vote is not on disk yet."""

@@ -13,7 +13,7 @@ from swarmlet.raft.node import RaftStopped, bootstrap
 from swarmlet.raft.state import DATA, NOOP
 from swarmlet.raft.waiters import Waiters
 from tests.sim.harness.world.disks import Disk, DiskFiles
-from tests.unit.raft.driven import (
+from tests.unit.raft.driven_node import (
     built,
     confirms,
     confirms_no_entry,

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api.errors import FailedPrecondition, NotLeader, Unavailable, UnknownOutcome
 from swarmlet.raft.membership import fault_tolerance_warning, keeps_majority
-from tests.unit.raft.driven import confirms, confirms_no_entry, leading, member, started
+from tests.unit.raft.driven_node import confirms, confirms_no_entry, leading, member, started
 
 
 @pytest.fixture

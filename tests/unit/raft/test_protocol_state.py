@@ -24,7 +24,7 @@ from swarmlet.raft.state import (
 )
 from swarmlet.raft.wal import JournalCorrupt
 from tests.sim.harness.world.disks import Disk, DiskJournal
-from tests.unit.raft.driven import (
+from tests.unit.raft.driven_node import (
     SETTINGS,
     built,
     confirms,

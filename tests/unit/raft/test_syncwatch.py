@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.raft.syncwatch import SyncWatch
-from tests.unit.raft.driven import stepped_loop
+from tests.unit.raft.driven_node import stepped_loop
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ class _FinishingThread(SimulatedThread):
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-class Driven:
+class DrivenNode:
     """The node, and its transport and disk."""
 
     def __init__(self, loop: SteppedLoop, disk: Disk, settings: RaftSettings, address: str) -> None:
@@ -192,14 +192,16 @@ def founded(members: str = "n1 n2 n3") -> Disk:
 
 
 @contextmanager
-def built(disk: Disk | None = None, settings: RaftSettings = SETTINGS, address: str = "") -> Iterator[Driven]:
+def built(
+    disk: Disk | None = None, settings: RaftSettings = SETTINGS, address: str = ""
+) -> Iterator[DrivenNode]:
     """A node that does not run yet."""
     with stepped_loop() as loop:
-        yield loop.build(lambda: Driven(loop, disk or founded(), settings, address))
+        yield loop.build(lambda: DrivenNode(loop, disk or founded(), settings, address))
 
 
 @contextmanager
-def started(disk: Disk | None = None, **options) -> Iterator[Driven]:
+def started(disk: Disk | None = None, **options) -> Iterator[DrivenNode]:
     """A node that is connected to all members and has heard nothing yet. It campaigns after 1.5 s."""
     with built(disk, **options) as n2:
         n2.run()
@@ -207,7 +209,7 @@ def started(disk: Disk | None = None, **options) -> Iterator[Driven]:
 
 
 @contextmanager
-def leading(disk: Disk | None = None, **options) -> Iterator[Driven]:
+def leading(disk: Disk | None = None, **options) -> Iterator[DrivenNode]:
     """A leader that all members confirm, right after a heartbeat. With three, it opened term 2 at entry 5."""
     with started(disk, **options) as n2:
         n2.answers = dict.fromkeys(n2.core.peers, confirms)
