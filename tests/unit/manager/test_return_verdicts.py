@@ -10,10 +10,11 @@ from swarmlet.manager.orchestrator.stand_ins import absent_tasks, may_run_twice
 from swarmlet.manager.returning_tasks import ReturningTasks
 from swarmlet.store.watch import ObjectChange
 from tests.builders import NOW, a_node
-from tests.unit.manager.single_plan import (
+from tests.unit.manager.plans.parameters import cases
+from tests.unit.manager.plans.slot_state import (
+    AT_CANARIES,
     BACKUP,
     DIRECTORY,
-    HELD_BACK,
     JOB,
     NO_RESTART,
     ON_FAILURE,
@@ -22,17 +23,16 @@ from tests.unit.manager.single_plan import (
     STABLE,
     UPDATING,
     VOLUME,
-    State,
-    a_claim,
-    at,
-    cases,
+    SlotState,
     container,
     replicas,
     service_with,
     task,
     template,
-    volume,
+    with_volume,
 )
+from tests.unit.manager.plans.times import at
+from tests.unit.manager.plans.volumes import claim
 
 OLD_REVISION = {"spec": container(image="image:0"), "spec_version": {"index": 2}}
 THIS_RUN = {"job_iteration": {"index": 3}}
@@ -45,19 +45,19 @@ def lost(state="running", name="lost", since=-10, **fields):
     return task(name, state, "shutdown", may_return=True, node_lost_at=at(since), status=status, **fields)
 
 
-def stand_in(*states, on="n2", **fields):
+def stand_in(*states, on="b", **fields):
     return task("stand-in", *states, on=on, **fields)
 
 
 def earlier(state="failed", **fields):
-    return task("earlier", state, "shutdown", on="n2", running_since=at(-900), **fields)
+    return task("earlier", state, "shutdown", on="b", running_since=at(-900), **fields)
 
 
 def decide(state, meanwhile=lambda state: None):
     plan = ReturningTasks().plan(state.view, "web", NOW)
     edits = [edit for edit in plan.gradual if edit is not None]
     meanwhile(state)
-    return state.commit(*edits, requeue=plan.requeue)
+    return state.changes_by(*edits, requeue=plan.requeue)
 
 
 @cases(
@@ -73,11 +73,11 @@ def decide(state, meanwhile=lambda state: None):
         ),
         "stand-in is prepared": (stand_in("preparing"), stand_in("ready"), []),
         "service": (service_with(), service_with(), ["web"]),
-        "node is back": (a_node(state=pb.NODE_STATE_DOWN), a_node(id="n1"), [("node", "n1")]),
+        "node is back": (a_node(state=pb.NODE_STATE_DOWN), a_node(id="a"), [("node", "a")]),
         "node has returned again": (
             a_node(),
-            a_node(id="n1", status={"returned_at": at(0)}),
-            [("node", "n1")],
+            a_node(id="a", status={"returned_at": at(0)}),
+            [("node", "a")],
         ),
         "node has a label": (a_node(), a_node(labels={"disk": "ssd"}), []),
         "secret": (None, pb.Secret(id="key"), []),
@@ -88,14 +88,14 @@ def test_only_changes_that_may_decide_about_a_task_are_planned(old, new, keys):
 
 
 def test_a_new_leader_and_a_node_that_returns_plan_only_services_with_tasks_that_may_return():
-    state = State([], [task("other", service_id="db"), lost()])
+    state = SlotState([], [task("other", service_id="db"), lost()])
 
     assert list(ReturningTasks().all_keys(state.view)) == ["web"]
-    assert ReturningTasks().plan(state.view, ("node", "n1"), NOW).others == ["web"]
+    assert ReturningTasks().plan(state.view, ("node", "a"), NOW).others == ["web"]
 
 
 def test_the_task_of_a_removed_service_is_left_to_the_reaper():
-    state = State([], [lost()])
+    state = SlotState([], [lost()])
     state.view.services.remove("web")
 
     assert decide(state) == ""
@@ -110,8 +110,8 @@ def test_the_task_of_a_removed_service_is_left_to_the_reaper():
         "stand-in runs, 60s": ([], [lost(on="down", since=-60), stand_in()], "give up lost"),
         "stand-in is starting": ([], [lost(on="down", since=-60), stand_in("starting")], ""),
         "stand-in has to leave": ([], [lost(on="down", since=-60), stand_in(on="drained")], ""),
-        "only the task has data": ([], [lost(on="down", spec=volume()), stand_in()], "give up lost"),
-        "only the stand-in has data": ([], [lost(on="down"), stand_in(spec=volume())], "give up lost"),
+        "only the task has data": ([], [lost(on="down", spec=with_volume()), stand_in()], "give up lost"),
+        "only the stand-in has data": ([], [lost(on="down"), stand_in(spec=with_volume())], "give up lost"),
         "an earlier task had the data": ([VOLUME], [earlier(), lost(on="down")], ""),
         "its work is done": (
             [JOB],
@@ -124,7 +124,7 @@ def test_the_task_of_a_removed_service_is_left_to_the_reaper():
     },
 )
 def test_a_task_is_given_up_during_the_gap_only_if_it_can_never_return(settings, tasks, expected):
-    assert decide(State(settings, tasks)) == expected
+    assert decide(SlotState(settings, tasks)) == expected
 
 
 @cases(
@@ -144,7 +144,7 @@ def test_a_task_is_given_up_during_the_gap_only_if_it_can_never_return(settings,
     },
 )
 def test_a_task_with_data_is_given_up_once_a_stand_in_may_have_run(other, may_have_run):
-    assert decide(State([VOLUME], [lost(on="down"), other])) == ("give up lost" if may_have_run else "")
+    assert decide(SlotState([VOLUME], [lost(on="down"), other])) == ("give up lost" if may_have_run else "")
 
 
 @cases(
@@ -157,7 +157,7 @@ def test_a_task_with_data_is_given_up_once_a_stand_in_may_have_run(other, may_ha
         "history is kept": ([], [earlier(), lost()], "run lost"),
         "both are starting": ([], [lost("starting"), stand_in("starting")], "run lost, remove stand-in"),
         "behind its stand-in": ([], [lost("starting"), stand_in()], "give up lost, wait 50s"),
-        "predecessor serves": ([], [task("earlier", on="n2"), lost()], "give up lost"),
+        "predecessor serves": ([], [task("earlier", on="b"), lost()], "give up lost"),
         "failed": ([], [lost("failed")], "give up lost"),
         "completed": ([], [lost("complete"), stand_in("ready", "ready")], "run lost, remove stand-in"),
         "completed, stand-in has started": ([], [lost("complete"), stand_in("starting")], "give up lost"),
@@ -167,7 +167,7 @@ def test_a_task_with_data_is_given_up_once_a_stand_in_may_have_run(other, may_ha
     },
 )
 def test_a_task_whose_node_is_back_is_reinstated_if_it_is_still_wanted(settings, tasks, expected):
-    assert decide(State(settings, tasks)) == expected
+    assert decide(SlotState(settings, tasks)) == expected
 
 
 ROTATED = {"gate": {"stable": {"spec": container(secrets=[{"secret_id": "new"}])}}}
@@ -180,8 +180,8 @@ ROTATED = {"gate": {"stable": {"spec": container(secrets=[{"secret_id": "new"}])
         "job": ([JOB], THIS_RUN, [], "complete lost"),
         "updating": ([UPDATING], {}, [], "run lost"),
         "paused": ([PAUSED], {}, [], "run lost"),
-        "held back": ([HELD_BACK, STABLE], {}, [], "run lost"),
-        "held back, rotated secret": ([HELD_BACK, ROTATED], {}, [], "give up lost"),
+        "held back": ([AT_CANARIES, STABLE], {}, [], "run lost"),
+        "held back, rotated secret": ([AT_CANARIES, ROTATED], {}, [], "give up lost"),
         "new revision has started": ([UPDATING], {}, [stand_in("starting")], "give up lost"),
         "same revision has started": (
             [PAUSED],
@@ -194,19 +194,22 @@ ROTATED = {"gate": {"stable": {"spec": container(secrets=[{"secret_id": "new"}])
 def test_an_outdated_task_returns_only_while_its_update_has_not_reached_its_slot(
     settings, fields, others, expected
 ):
-    assert decide(State(settings, [lost(**OLD_REVISION, **fields), *others])) == expected
+    assert decide(SlotState(settings, [lost(**OLD_REVISION, **fields), *others])) == expected
 
 
 @cases(
     ("claim", "expected"),
     {
-        "here": (a_claim("n1"), "run lost"),
-        "elsewhere": (a_claim("n2"), "give up lost"),
-        "moving": (a_claim("n1", move={"state": pb.VOLUME_MOVE_STATE_STOPPING}), "give up lost"),
+        "here": (claim("data", "a", has_data=True), "run lost"),
+        "elsewhere": (claim("data", "b", has_data=True), "give up lost"),
+        "moving": (
+            claim("data", "a", has_data=True, move={"state": pb.VOLUME_MOVE_STATE_STOPPING}),
+            "give up lost",
+        ),
     },
 )
 def test_a_task_returns_only_to_a_volume_that_is_still_claimed_on_its_node(claim, expected):
-    state = State([VOLUME], [lost()])
+    state = SlotState([VOLUME], [lost()])
     state.view.volume_claims.put(claim)
 
     assert decide(state) == expected
@@ -226,7 +229,7 @@ def test_a_task_returns_only_to_a_volume_that_is_still_claimed_on_its_node(claim
     },
 )
 def test_a_task_returns_only_if_the_other_tasks_of_its_node_leave_it_room(other, expected):
-    assert decide(State([template(placement={"max_replicas": 1})], [lost(slot=2), other])) == expected
+    assert decide(SlotState([template(placement={"max_replicas": 1})], [lost(slot=2), other])) == expected
 
 
 @cases(
@@ -240,14 +243,14 @@ def test_a_task_returns_only_if_the_other_tasks_of_its_node_leave_it_room(other,
     },
 )
 def test_a_task_returns_only_once_its_node_has_reported_on_it(status, expected):
-    state = State([], [lost()])
-    state.change(state.view.nodes, "n1", status=status)
+    state = SlotState([], [lost()])
+    state.change(state.view.nodes, "a", status=status)
 
     assert decide(state) == expected
 
 
 def test_a_reinstated_task_keeps_no_trace_of_the_gap():
-    state = State([], [lost()])
+    state = SlotState([], [lost()])
 
     decide(state)
 
@@ -256,7 +259,7 @@ def test_a_reinstated_task_keeps_no_trace_of_the_gap():
     )
 
 
-def delete_task(state):
+def delete_lost(state):
     state.view.tasks.remove("lost")
 
 
@@ -275,16 +278,16 @@ def start_stand_in(state):
 @pytest.mark.parametrize(
     ("node", "meanwhile"),
     [
-        ("n1", delete_task),
-        ("n1", remove_task),
-        ("n1", scale),
-        ("n1", start_stand_in),
-        ("drained", delete_task),
+        ("a", delete_lost),
+        ("a", remove_task),
+        ("a", scale),
+        ("a", start_stand_in),
+        ("drained", delete_lost),
         ("drained", remove_task),
     ],
 )
 def test_a_verdict_is_dropped_if_what_it_rests_on_has_changed_since_the_plan(node, meanwhile):
-    assert decide(State([VOLUME], [lost(on=node)]), meanwhile) == ""
+    assert decide(SlotState([VOLUME], [lost(on=node)]), meanwhile) == ""
 
 
 @cases(
@@ -296,7 +299,7 @@ def test_a_verdict_is_dropped_if_what_it_rests_on_has_changed_since_the_plan(nod
     },
 )
 def test_a_task_that_is_given_up_says_how_long_its_node_was_silent(task_state, status, error):
-    state = State([], [lost(task_state, on="drained")])
+    state = SlotState([], [lost(task_state, on="drained")])
     state.change(state.view.nodes, "drained", status=status)
 
     assert decide(state) == "give up lost"
@@ -304,7 +307,7 @@ def test_a_task_that_is_given_up_says_how_long_its_node_was_silent(task_state, s
 
 
 def test_a_stand_in_stands_in_only_for_tasks_of_its_slot_that_may_return():
-    state = State([], [earlier(), lost(), lost(name="other", slot=2), stand_in()])
+    state = SlotState([], [earlier(), lost(), lost(name="other", slot=2), stand_in()])
 
     assert absent_tasks(state.view, state["stand-in"]) == [state["lost"]]
 
@@ -331,7 +334,7 @@ IMAGE_VOLUME = {"status": {"container_status": {"unnamed_volumes": [{"name": "f0
     },
 )
 def test_a_task_may_run_twice_unless_it_has_work_a_name_or_data_of_its_own(settings, fields, expected):
-    state = State(settings, [task("one", **fields)])
+    state = SlotState(settings, [task("one", **fields)])
 
     assert may_run_twice(state.view, state["one"]) is expected
 
@@ -353,7 +356,7 @@ AWAITED, NOT_AWAITED, NO_FILE = {"key": "web", "must_complete": True}, {"key": "
 def test_a_task_may_not_run_twice_if_the_last_deployment_awaits_its_completion(
     settings, deployments, expected
 ):
-    state = State(settings, [task("one")])
+    state = SlotState(settings, [task("one")])
     for deployment in deployments:
         state.view.history.add_revision(pb.ServiceRevision(service_id="web", deployment=deployment))
 

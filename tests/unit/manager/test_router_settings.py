@@ -6,7 +6,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.builders import a_service
-from tests.unit.manager.test_router import a_host, set_routes
+from tests.unit.manager.test_router_service import a_host, set_routes
 from tests.unit.stack.swarm import Swarm
 
 

@@ -19,10 +19,10 @@ from swarmlet.manager.orchestrator.slot import retire
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.store.transaction import Transaction
 from tests.builders import NOW, a_node, a_service, a_task, make_store
-from tests.unit.manager.orchestrator.single_plan import State, at, new, old, remove_service, unplaced, web
+from tests.unit.manager.plans.rollout_state import RolloutState, new, old, remove_service, unplaced, web
+from tests.unit.manager.plans.task_states import FAILED, SHUTDOWN, STARTING
+from tests.unit.manager.plans.times import at
 from tests.unit.manager.rollouts import SECOND
-
-STARTING, SHUTDOWN, FAILED = pb.TASK_STATE_STARTING, pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_FAILED
 
 
 def a_group(*stacks):
@@ -38,7 +38,7 @@ def a_group(*stacks):
     return store, [retire(context, task) for context, task in zip(contexts, tasks, strict=True)]
 
 
-def running(store):
+def count_running(store):
     return sum(map(is_running, store.view.tasks))
 
 
@@ -47,7 +47,7 @@ async def test_of_stops_that_were_planned_together_only_one_is_made():
 
     await store.batch(stops)
 
-    assert running(store) == 2
+    assert count_running(store) == 2
 
 
 async def test_a_stop_that_another_leader_has_counted_on_the_same_state_is_refused():
@@ -59,7 +59,7 @@ async def test_a_stop_that_another_leader_has_counted_on_the_same_state_is_refus
     with pytest.raises(Conflict):
         await store._commit(late, "")
 
-    assert running(store) == 2
+    assert count_running(store) == 2
 
 
 def test_a_service_is_planned_again_in_case_its_stop_is_refused_for_a_change_of_another():
@@ -78,7 +78,7 @@ async def test_groups_of_the_same_name_in_two_stacks_do_not_wait_for_each_other(
 
     await store.batch(stops)
 
-    assert running(store) == 2
+    assert count_running(store) == 2
 
 
 async def test_a_task_does_not_count_until_its_node_has_reported_after_a_gap():
@@ -91,7 +91,7 @@ async def test_a_task_does_not_count_until_its_node_has_reported_after_a_gap():
     await store.update(come_back)
     await store.update(first)
 
-    assert running(store) == 2
+    assert count_running(store) == 2
     later = Budget(store.view, store.view.services.by_name("e0"), NOW + timedelta(seconds=2))
     assert later.missing_besides([]) == []
 
@@ -102,7 +102,7 @@ def limited(limit, replicas=1, *, group="", **fields):
 
 def asked(service, task, *others, **cluster):
     """Asks whether the task may be stopped, and returns the state after the budget's report."""
-    state = State(service, task, *others, **cluster)
+    state = RolloutState(service, task, *others, **cluster)
     is_allowed = state.context.budget.allows(task)
     state.context.budget.report(state.plan)
     assert is_allowed != state.commit().service.HasField("budget_wait")
@@ -134,11 +134,11 @@ MISSING = {
 
 @pytest.mark.parametrize(("tasks", "missing"), MISSING.values(), ids=MISSING)
 def test_a_replica_is_missing_until_it_has_run_for_the_monitor_time(tasks, missing):
-    assert State(limited(1), *tasks).context.budget.missing_besides([]) == missing
+    assert RolloutState(limited(1), *tasks).context.budget.missing_besides([]) == missing
 
 
 def test_every_replica_without_a_task_is_missing():
-    missing = State(limited(1, 5), new(1), new(2)).context.budget.missing_besides([])
+    missing = RolloutState(limited(1, 5), new(1), new(2)).context.budget.missing_besides([])
 
     assert missing == [("the new replicas of web run", False, False, False)] * 3
 
@@ -157,7 +157,7 @@ def test_a_rollback_does_not_shorten_the_monitor_time(state, seconds, monitor):
     service = limited(1, state=state, update_config=update, rollback_config=rollback)
     service.previous_spec.update_config.CopyFrom(pb.UpdateConfig(**previous))
 
-    (missing,) = State(service, new(ran=-1)).context.budget.missing_besides([])
+    (missing,) = RolloutState(service, new(ran=-1)).context.budget.missing_besides([])
 
     assert missing.awaited == f"web.1 has run for {monitor}"
 
@@ -166,7 +166,7 @@ def test_a_rollback_does_not_shorten_the_monitor_time(state, seconds, monitor):
 def test_the_services_of_a_group_share_a_budget(group, names):
     others = [a_service(name, id=name, disruption_budget={"group": group}) for name in ("worker", "api")]
 
-    members = State(limited(1, group=group), *others).context.budget.members
+    members = RolloutState(limited(1, group=group), *others).context.budget.members
 
     assert [each.spec.name for each in members] == names
 
@@ -176,7 +176,9 @@ def test_the_services_of_a_group_share_a_budget(group, names):
     [(0, "", "no replica"), (1, "", "at most 1 replica"), (2, "etcd", "at most 2 replicas of group etcd")],
 )
 def test_the_limit_is_put_in_words(limit, group, text):
-    assert State(limited(limit, group=group)).context.budget.describe_limit() == f"{text} may be missing"
+    assert (
+        RolloutState(limited(limit, group=group)).context.budget.describe_limit() == f"{text} may be missing"
+    )
 
 
 @pytest.mark.parametrize(
@@ -193,18 +195,18 @@ def test_at_most_three_awaited_replicas_are_named(awaited, text):
     assert until(map(Missing, awaited)) == text
 
 
-def starting(*slots):
+def starting_in(*slots):
     return [new(slot, STARTING) for slot in slots]
 
 
 WAITS = {
-    "no limit": (0, starting(2), "", 2, True),
-    "at the limit": (1, starting(2), " until web.2 is back", 2, False),
-    "above it": (1, [unplaced(new, 2), *starting(3)], " until web.3 is back and web.2 is back", 3, True),
-    "one will do": (2, [unplaced(new, 2), *starting(3)], " until web.3 is back", 3, False),
+    "no limit": (0, starting_in(2), "", 2, True),
+    "at the limit": (1, starting_in(2), " until web.2 is back", 2, False),
+    "above it": (1, [unplaced(new, 2), *starting_in(3)], " until web.3 is back and web.2 is back", 3, True),
+    "one will do": (2, [unplaced(new, 2), *starting_in(3)], " until web.3 is back", 3, False),
     "many": (
         2,
-        starting(2, 3, 4, 5, 6),
+        starting_in(2, 3, 4, 5, 6),
         " until web.2 is back and web.3 is back and 2 more are back",
         6,
         False,
@@ -224,12 +226,12 @@ def test_a_refusal_says_what_is_awaited_and_which_limit_would_do(limit, others, 
 
 STOPS = {
     "no budget": (web(), [old()], True, None),
-    "below the limit": (limited(2, 2), [old(), *starting(2)], True, 1),
+    "below the limit": (limited(2, 2), [old(), *starting_in(2)], True, 1),
     "not running": (limited(0), [old(1, STARTING)], True, None),
     "succeeded by a lower id": (limited(0), [old(), new(id="a")], True, 1),
     "succeeded by a higher id": (limited(0), [old(), new(id="z")], True, 1),
     **{node: (limited(0), [old(node=node)], True, 1) for node in ("down", "removed")},
-    **{node: (limited(0), [old(node=node)], False, 1) for node in ("up", "unknown", "disconnected")},
+    **{node: (limited(0), [old(node=node)], False, 1) for node in ("a", "unknown", "disconnected")},
 }
 
 
@@ -244,7 +246,7 @@ def test_a_task_may_be_stopped_unless_that_costs_a_replica_too_many(service, tas
 @pytest.mark.parametrize("task", [old(1, STARTING), old(node="down"), old(service_id="removed")])
 def test_a_stop_that_costs_no_replica_leaves_the_budget_to_another(task):
     other = old(2)
-    tx = Transaction(State(limited(2, 2), other).view, str)
+    tx = Transaction(RolloutState(limited(2, 2), other).view, str)
 
     assert [spend(tx, each, NOW) for each in (task, other, task, other)] == [True, True, True, False]
 
@@ -289,7 +291,7 @@ def test_the_first_stop_waits_until_a_lost_node_would_be_down(limit, began, chan
 def test_no_successor_takes_the_room_that_an_awaited_replica_needs(service, other, is_allowed):
     task = old()
 
-    assert State(service, task, other).context.budget.allows_preparing(task) == is_allowed
+    assert RolloutState(service, task, other).context.budget.allows_preparing(task) == is_allowed
 
 
 def reported(state, *tasks):
@@ -303,7 +305,7 @@ def reported(state, *tasks):
 
 def test_the_first_refusal_is_stored_once_and_for_as_long_as_it_lasts():
     tasks = [old(1, STARTING), old(2), old(3), old(4, STARTING)]
-    state = State(limited(0, 4), *tasks)
+    state = RolloutState(limited(0, 4), *tasks)
 
     state.commit(*reported(state, *tasks))
     assert state.service.budget_wait.reason.startswith("web.2 keeps running")
@@ -315,6 +317,6 @@ def test_the_first_refusal_is_stored_once_and_for_as_long_as_it_lasts():
 
 def test_no_refusal_is_stored_for_a_removed_service():
     task = old()
-    state = State(limited(0), task)
+    state = RolloutState(limited(0), task)
 
     assert state.is_dropped_after(remove_service, *reported(state, task))

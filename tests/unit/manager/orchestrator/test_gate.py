@@ -8,17 +8,16 @@ from swarmlet.api import pb
 from swarmlet.manager.orchestrator import gate
 from swarmlet.rules.revision import revision_digest
 from tests.builders import NOW, a_node
-from tests.unit.manager.orchestrator.single_plan import (
-    State,
-    at,
+from tests.unit.manager.plans.rollout_state import (
+    RolloutState,
     deploy_again,
     new,
     old,
     remove_service,
     rolled,
-    seconds_of,
     web,
 )
+from tests.unit.manager.plans.times import at, seconds_of
 from tests.unit.manager.rollouts import SECOND
 
 RELEASED, PRE_START, CANARY = pb.ROLLOUT_STAGE_RELEASED, pb.ROLLOUT_STAGE_PRE_START, pb.ROLLOUT_STAGE_CANARY
@@ -35,7 +34,7 @@ HOLD = (
 )
 
 
-def changed(spec, state=NONE, **fields):
+def with_unseen_spec(spec, state=NONE, **fields):
     """Returns a service whose gate has not seen its spec."""
     return web(2, state, gate={"spec_version": {"index": 3}, **fields}, **spec)
 
@@ -45,7 +44,7 @@ def digest(spec):
 
 
 def reviewed(service, *tasks):
-    return State(service, *tasks).commit(gate.review("web", NOW)).service
+    return RolloutState(service, *tasks).commit(gate.review("web", NOW)).service
 
 
 @pytest.mark.parametrize(
@@ -53,7 +52,7 @@ def reviewed(service, *tasks):
     [
         (web(1, NONE), False),
         (web(1, NONE, **ONE_CANARY), True),
-        (changed({}, UPDATING), True),
+        (with_unseen_spec({}, UPDATING), True),
         (web(1, NONE, gate={}), False),
         (web(1, NONE, gate={"stage": CANARY}), True),
         *((web(1, state, gate={"stage": CANARY}), False) for state in (UPDATING, HELD, PAUSED)),
@@ -65,7 +64,7 @@ def test_a_gate_is_reviewed_for_a_new_spec_and_when_it_is_resumed(service, is_du
 
 
 def test_a_removed_service_is_not_reviewed():
-    assert State(changed(BOTH)).is_dropped_after(remove_service, gate.review("web", NOW))
+    assert RolloutState(with_unseen_spec(BOTH)).is_dropped_after(remove_service, gate.review("web", NOW))
 
 
 @pytest.mark.parametrize(
@@ -84,24 +83,24 @@ def test_replicas_that_an_update_adds_wait_for_its_steps(before, state, fields, 
     service = web(5, state, gate=fields)
     service.previous_spec.mode.replicated.replicas = before
 
-    assert gate.replicas_due(State(service).context) == replicas
+    assert gate.replicas_due(RolloutState(service).context) == replicas
 
 
 NEW_REVISIONS = {
-    "steps": (changed(BOTH, digest=LOW), PRE_START),
-    "canaries": (changed(ONE_CANARY, digest=HIGH), CANARY),
-    "superseded": (changed(BOTH, HELD, stage=CANARY, **STABLE), PRE_START),
-    "rollback": (changed(BOTH, ROLLBACK), RELEASED),
-    "rollback at the gate": (changed(BOTH, ROLLBACK, stage=CANARY, **STABLE), RELEASED),
-    "rollback of a first deployment": (changed(BOTH, ROLLBACK, stage=PRE_START), PRE_START),
-    "stable again": (changed(BOTH, stage=CANARY, stable_digest=digest(BOTH), **STABLE), RELEASED),
-    "rotation": (changed(BOTH, rotation_digest=digest(BOTH)), CANARY),
-    "rotation without canaries": (changed(STEPS, rotation_digest=digest(STEPS)), RELEASED),
-    "after a rotation": (changed(BOTH, rotation_digest=HIGH), PRE_START),
-    "scaled": (changed(BOTH, digest=digest(BOTH)), RELEASED),
-    "scaled at the steps": (changed(STEPS, stage=PRE_START, digest=digest(STEPS)), PRE_START),
-    "scaled at the canaries": (changed(BOTH, stage=CANARY, digest=digest(BOTH)), CANARY),
-    "canaries taken away": (changed(STEPS, stage=CANARY, digest=digest(STEPS)), RELEASED),
+    "steps": (with_unseen_spec(BOTH, digest=LOW), PRE_START),
+    "canaries": (with_unseen_spec(ONE_CANARY, digest=HIGH), CANARY),
+    "superseded": (with_unseen_spec(BOTH, HELD, stage=CANARY, **STABLE), PRE_START),
+    "rollback": (with_unseen_spec(BOTH, ROLLBACK), RELEASED),
+    "rollback at the gate": (with_unseen_spec(BOTH, ROLLBACK, stage=CANARY, **STABLE), RELEASED),
+    "rollback of a first deployment": (with_unseen_spec(BOTH, ROLLBACK, stage=PRE_START), PRE_START),
+    "stable again": (with_unseen_spec(BOTH, stage=CANARY, stable_digest=digest(BOTH), **STABLE), RELEASED),
+    "rotation": (with_unseen_spec(BOTH, rotation_digest=digest(BOTH)), CANARY),
+    "rotation without canaries": (with_unseen_spec(STEPS, rotation_digest=digest(STEPS)), RELEASED),
+    "after a rotation": (with_unseen_spec(BOTH, rotation_digest=HIGH), PRE_START),
+    "scaled": (with_unseen_spec(BOTH, digest=digest(BOTH)), RELEASED),
+    "scaled at the steps": (with_unseen_spec(STEPS, stage=PRE_START, digest=digest(STEPS)), PRE_START),
+    "scaled at the canaries": (with_unseen_spec(BOTH, stage=CANARY, digest=digest(BOTH)), CANARY),
+    "canaries taken away": (with_unseen_spec(STEPS, stage=CANARY, digest=digest(STEPS)), RELEASED),
 }
 
 
@@ -116,9 +115,9 @@ def test_a_new_revision_waits_at_the_gate_unless_it_is_a_way_back(service, stage
 @pytest.mark.parametrize(
     ("service", "expected"),
     [
-        (changed(BOTH), (UPDATING, "update in progress", 0)),
-        (changed(BOTH, HELD, stage=CANARY, digest=digest(BOTH)), (HELD, "", -100)),
-        (changed(BOTH, digest=digest(BOTH)), (NONE, "", -100)),
+        (with_unseen_spec(BOTH), (UPDATING, "update in progress", 0)),
+        (with_unseen_spec(BOTH, HELD, stage=CANARY, digest=digest(BOTH)), (HELD, "", -100)),
+        (with_unseen_spec(BOTH, digest=digest(BOTH)), (NONE, "", -100)),
     ],
 )
 def test_an_update_begins_when_the_gate_closes(service, expected):
@@ -128,7 +127,7 @@ def test_an_update_begins_when_the_gate_closes(service, expected):
 
 
 def test_a_held_update_goes_on_when_the_spec_has_no_gates_any_more():
-    after = reviewed(changed({}, HELD, stage=CANARY, **STABLE), old())
+    after = reviewed(with_unseen_spec({}, HELD, stage=CANARY, **STABLE), old())
 
     assert (after.HasField("gate"), after.update_status.state) == (False, UPDATING)
 
@@ -136,7 +135,7 @@ def test_a_held_update_goes_on_when_the_spec_has_no_gates_any_more():
 @pytest.mark.parametrize("keeps_canaries", [False, True])
 def test_a_revision_that_supersedes_another_begins_anew_from_the_same_stable_one(keeps_canaries):
     fields = {"step": 1, "step_task_id": "step", "held_at": NOW, "digest": HIGH, "stable_digest": LOW}
-    service = changed(BOTH, stage=CANARY, keeps_canaries=keeps_canaries, **fields, **STABLE)
+    service = with_unseen_spec(BOTH, stage=CANARY, keeps_canaries=keeps_canaries, **fields, **STABLE)
 
     after = reviewed(service, old(image="superseded")).gate
 
@@ -155,7 +154,7 @@ def test_a_revision_that_supersedes_another_begins_anew_from_the_same_stable_one
     ids=["outdated", "previous", "running", "oldest"],
 )
 def test_the_stable_revision_is_the_one_that_ran_before(others, stable):
-    after = reviewed(changed(BOTH, digest=LOW), *others, stable).gate
+    after = reviewed(with_unseen_spec(BOTH, digest=LOW), *others, stable).gate
 
     assert (after.stable.spec, after.stable.spec_version) == (stable.spec, stable.spec_version)
     assert after.stable_digest == LOW
@@ -171,7 +170,7 @@ def test_the_stable_revision_is_the_one_that_ran_before(others, stable):
     ],
 )
 def test_without_tasks_the_previous_spec_is_stable_if_it_has_passed(previous, passed, version, expected):
-    service = changed(BOTH, digest=passed)
+    service = with_unseen_spec(BOTH, digest=passed)
     service.previous_spec.MergeFrom(pb.ServiceSpec(**previous))
     service.spec_version.index = version
 
@@ -181,7 +180,7 @@ def test_without_tasks_the_previous_spec_is_stable_if_it_has_passed(previous, pa
 
 
 def test_a_first_deployment_has_no_canaries_and_is_no_update():
-    service = changed(ONE_CANARY, UPDATING)
+    service = with_unseen_spec(ONE_CANARY, UPDATING)
     service.ClearField("previous_spec")
 
     after = reviewed(service)
@@ -190,7 +189,7 @@ def test_a_first_deployment_has_no_canaries_and_is_no_update():
 
 
 def test_a_revision_that_replaces_no_task_has_no_canaries():
-    assert reviewed(changed(ONE_CANARY), new()).gate.stage == RELEASED
+    assert reviewed(with_unseen_spec(ONE_CANARY), new()).gate.stage == RELEASED
 
 
 def at_canaries(replicas=2, state=UPDATING, *, tasks=1, wait=0, message="", spec=None, **fields):
@@ -231,7 +230,7 @@ def test_superseded_canaries_come_first_and_slots_that_do_not_serve_last(wanted,
 def test_a_global_canary_is_on_a_node_that_the_new_revision_may_run_on(mode, name):
     placement = {"placement": {"constraints": ["node.hostname==zeta"]}}
     service = at_canaries(3, spec={"mode": mode, "task_template": placement})
-    tasks = [old(0 if mode else n, node=node) for n, node in enumerate(["up", "removed", "zeta"], start=1)]
+    tasks = [old(0 if mode else n, node=node) for n, node in enumerate(["a", "removed", "zeta"], start=1)]
 
     state = rolled(service, a_node("zeta", id="zeta"), *tasks)
 
@@ -311,6 +310,6 @@ def test_a_canary_that_fails_long_after_its_start_and_a_scaling_pauses_the_updat
     ids=["hold", "interrupt", "promote"],
 )
 def test_what_was_planned_for_canaries_does_not_apply_to_the_next_revision(service):
-    state = State(service, *canary(), old(2, pb.TASK_STATE_STARTING), old(3)).plan_rollout()
+    state = RolloutState(service, *canary(), old(2, pb.TASK_STATE_STARTING), old(3)).plan_rollout()
 
     assert state.is_dropped_after(deploy_again, state.plan.edits[-1])

@@ -16,20 +16,10 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.orchestrator.one_plan import (
-    FAILED,
-    NEVER_RESTARTED,
-    NODES,
-    OUTDATED,
-    SHUTDOWN,
-    commit,
-    constrained,
-    effects_of,
-    held_back,
-    merged,
-    planned,
-    with_nodes,
-)
+from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, planned
+from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.task_states import FAILED, SHUTDOWN
+from tests.unit.manager.plans.variants import NEVER_RESTARTED, OUTDATED, constrained, held_back, merged
 
 
 def on_nodes(cluster: Cluster) -> set[str]:
@@ -253,7 +243,7 @@ def test_the_slot_of_a_node_gets_the_edits_that_it_needs_and_no_others(node_id, 
     edits = planned(GLOBAL, store, "agent").edits
 
     assert bool(edits) == bool(verbs)
-    assert commit(store, edits) == [f"{verb} agent.{node_id}" for verb in verbs]
+    assert effects_of_edits(store, edits) == [f"{verb} agent.{node_id}" for verb in verbs]
 
 
 def test_an_outdated_task_begins_an_update():

@@ -20,25 +20,18 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.orchestrator.one_plan import (
+from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, meanwhile, planned
+from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.task_states import (
     ASSIGNED,
     COMPLETE,
     FAILED,
-    NEVER_RESTARTED,
-    NODES,
-    OUTDATED,
     PENDING,
     RUNNING,
     SHUTDOWN,
     STARTING,
-    commit,
-    constrained,
-    effects_of,
-    meanwhile,
-    merged,
-    planned,
-    with_nodes,
 )
+from tests.unit.manager.plans.variants import NEVER_RESTARTED, OUTDATED, constrained, merged
 
 DONE = pb.TaskSpec(container_spec=pb.ContainerSpec(image="done"))
 
@@ -336,7 +329,7 @@ def test_a_run_fills_open_slots_while_work_is_left_and_counts_tasks_that_still_s
     edits = planned(JOBS, store, "job").edits
 
     assert len(edits) == len(filled)
-    assert set(commit(store, edits)) == {f"create job.{slot}" for slot in filled}
+    assert set(effects_of_edits(store, edits)) == {f"create job.{slot}" for slot in filled}
 
 
 def test_a_pass_plans_a_bounded_number_of_tasks_of_a_job():
@@ -419,7 +412,7 @@ def test_a_run_stays_on_the_list_if_the_job_has_changed_since_the_plan():
     edits = planned(JOBS, store, "job").edits
 
     meanwhile(store, a_job(id="job"), {"spec": {"mode": {"replicated_job": {"total_completions": 2}}}})
-    commit(store, edits)
+    effects_of_edits(store, edits)
 
     assert status_of(store).earlier_iterations == [1]
 

@@ -14,24 +14,25 @@ from tests.builders import (
     a_service,
     a_task,
 )
-from tests.unit.manager.orchestrator.one_plan import (
+from tests.unit.manager.plans.controllers import meanwhile
+from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.task_states import (
     COMPLETE,
     FAILED,
-    NEVER_RESTARTED,
-    NODES,
-    OUTDATED,
     PENDING,
     READY,
     REMOVE,
     RUNNING,
     SHUTDOWN,
     STARTING,
+)
+from tests.unit.manager.plans.variants import (
+    NEVER_RESTARTED,
+    OUTDATED,
     WITH_VOLUME,
     constrained,
     held_back,
-    meanwhile,
     merged,
-    with_nodes,
 )
 
 WEB = a_service("web", id="web")
@@ -41,7 +42,7 @@ def context_of(service, *objects):
     return PlanContext(with_nodes(service, *objects).view, service, NOW)
 
 
-def running_for(seconds):
+def running_since(seconds):
     return {"running_since": NOW - timedelta(seconds=seconds)}
 
 
@@ -144,10 +145,10 @@ def test_the_tasks_of_a_slot_are_sorted_by_age(count):
     ("older", "newer", "best"),
     [
         ({"state": PENDING}, {"node_id": "drained"}, "older"),
-        (running_for(0), {"state": STARTING}, "older"),
-        ({"node_id": "drained", **running_for(0)}, {"state": FAILED}, "older"),
-        (running_for(2), running_for(1.999), "older"),
-        (running_for(9), running_for(2), "newer"),
+        (running_since(0), {"state": STARTING}, "older"),
+        ({"node_id": "drained", **running_since(0)}, {"state": FAILED}, "older"),
+        (running_since(2), running_since(1.999), "older"),
+        (running_since(9), running_since(2), "newer"),
         ({"state": READY}, {"state": READY, "desired": READY}, "older"),
         ({"state": STARTING}, {"state": PENDING}, "newer"),
     ],

@@ -8,14 +8,14 @@ from swarmlet.api import pb
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.store.transaction import Transaction
 from tests.builders import a_node
-from tests.unit.manager.orchestrator.single_plan import State, at, deploy_again, new, old, web
+from tests.unit.manager.plans.rollout_state import RolloutState, deploy_again, new, old, web
+from tests.unit.manager.plans.task_states import ASSIGNED, COMPLETE, FAILED, PENDING, PREPARING, RUNNING
+from tests.unit.manager.plans.times import at
 from tests.unit.manager.rollouts import SECOND
 
-PENDING, ASSIGNED, PREPARING = pb.TASK_STATE_PENDING, pb.TASK_STATE_ASSIGNED, pb.TASK_STATE_PREPARING
-RUNNING, COMPLETE, FAILED = pb.TASK_STATE_RUNNING, pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED
 UPDATING, PAUSED = pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_PAUSED
 STABLE = {"spec": {"container_spec": {"image": "image:1"}}}
-DOWN = (
+MAY_STILL_RUN = (
     "may still be running on beta, which is down: "
     "bring that node back, or remove it with `swarmlet node rm beta`"
 )
@@ -35,8 +35,8 @@ def down_since(seconds):
     return a_node("beta", id="down", state=pb.NODE_STATE_DOWN, updated_at=at(seconds))
 
 
-def planned(service, *objects):
-    state = State(service, *objects)
+def planned_steps(service, *objects):
+    state = RolloutState(service, *objects)
     plan_pre_start(state.context, state.plan)
     return state
 
@@ -46,7 +46,7 @@ def planned(service, *objects):
     [(1, 0, "pre_start"), (2, 0, "pre_start step 1 of 2"), (3, 1, "pre_start step 2 of 3")],
 )
 def test_the_next_step_gets_a_task(count, step, name):
-    state = planned(at_steps(count, step=step, task=""), a_step(COMPLETE, id="earlier")).commit()
+    state = planned_steps(at_steps(count, step=step, task=""), a_step(COMPLETE, id="earlier")).commit()
 
     (task,) = state.created
     assert (task.one_off, task.id) == (pb.ONE_OFF_PRE_START, state.service.gate.step_task_id)
@@ -70,40 +70,40 @@ def test_no_step_runs_in_another_stage_or_in_a_pause(stage, state):
     service.gate.stage = stage
     service.update_status.state = state
 
-    assert planned(service).plan.edits == []
+    assert planned_steps(service).plan.edits == []
 
 
 def test_only_the_tasks_of_other_steps_are_stopped():
     others = [a_step(id="earlier"), a_step(id="superseded"), a_step(id="run", one_off=pb.ONE_OFF_RUN), old()]
 
-    assert planned(at_steps(), a_step(), *others).commit().stopped == ["earlier", "superseded"]
+    assert planned_steps(at_steps(), a_step(), *others).commit().stopped == ["earlier", "superseded"]
 
 
 @pytest.mark.parametrize(
     ("node", "since", "requeue", "message"),
     [
-        ("up", -30, None, ""),
+        ("a", -30, None, ""),
         ("down", -29, 1, ""),
-        ("down", -30, None, f"web: pre_start failed: an earlier run {DOWN}"),
+        ("down", -30, None, f"web: pre_start failed: an earlier run {MAY_STILL_RUN}"),
     ],
 )
 def test_no_step_runs_beside_an_earlier_one(node, since, requeue, message):
     earlier = a_step(id="earlier", node=node, desired=pb.TASK_STATE_SHUTDOWN)
 
-    state = planned(at_steps(task=""), earlier, down_since(since)).commit()
+    state = planned_steps(at_steps(task=""), earlier, down_since(since)).commit()
 
     assert (state.created, state.requeue, state.status.message) == ([], requeue, message)
 
 
 def test_no_step_runs_beside_one_that_has_begun_since_the_plan():
-    assert planned(at_steps(task="")).is_dropped_after(lambda tx: tx.create(a_step()))
+    assert planned_steps(at_steps(task="")).is_dropped_after(lambda tx: tx.create(a_step()))
 
 
 @pytest.mark.parametrize(
     ("task", "objects"), [("", []), ("step", [a_step(COMPLETE)]), ("step", [a_step(FAILED)])]
 )
 def test_what_was_planned_for_a_step_does_not_apply_to_the_next_revision(task, objects):
-    assert planned(at_steps(task=task), *objects).is_dropped_after(deploy_again)
+    assert planned_steps(at_steps(task=task), *objects).is_dropped_after(deploy_again)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_a_step_with_its_own_image_gets_the_login_only_for_the_same_registry(own
         "placement": {"platforms": [{"os": "linux"}]},
     }
 
-    (task,) = planned(at_steps(task="", image=image, task_template=template)).commit().created
+    (task,) = planned_steps(at_steps(task="", image=image, task_template=template)).commit().created
 
     container = task.spec.container_spec
     assert (container.image, container.pull_auth, container.user) == (image, login, "")
@@ -141,7 +141,7 @@ VOLUME = {"mounts": [{"type": pb.MOUNT_TYPE_VOLUME, "source": "data", "target": 
 def test_a_step_that_is_refused_or_cannot_be_placed_fails_without_a_task(container, reason):
     holders = [a_node(name, description={"volumes": {"names": ["data"]}}) for name in "ab"]
 
-    state = planned(at_steps(task="", task_template={"container_spec": container}), *holders).commit()
+    state = planned_steps(at_steps(task="", task_template={"container_spec": container}), *holders).commit()
 
     assert (state.created, state.status.state) == ([], PAUSED)
     assert state.status.message.startswith(f"web: pre_start failed: {reason}")
@@ -163,19 +163,19 @@ WAITS = {
 
 @pytest.mark.parametrize(("timeout", "task", "requeue"), WAITS.values(), ids=WAITS)
 def test_a_step_is_waited_for_until_its_limit(timeout, task, requeue):
-    state = planned(at_steps(timeout=timeout), task, down_since(-100))
+    state = planned_steps(at_steps(timeout=timeout), task, down_since(-100))
 
     assert (state.plan.edits, state.requeue) == ([], requeue)
 
 
 @pytest.mark.parametrize("task", [a_step(ran=-10), a_step(PREPARING, created=-600)])
 def test_a_step_is_stopped_at_its_limit_and_has_not_failed_yet(task):
-    state = planned(at_steps(timeout=10), task).commit()
+    state = planned_steps(at_steps(timeout=10), task).commit()
 
     assert (state.stopped, state.status.state) == (["step"], UPDATING)
 
 
-STOPPED = {"state": pb.TASK_STATE_SHUTDOWN, "desired": pb.TASK_STATE_SHUTDOWN}
+HAS_STOPPED = {"state": pb.TASK_STATE_SHUTDOWN, "desired": pb.TASK_STATE_SHUTDOWN}
 
 
 @pytest.mark.parametrize(
@@ -184,15 +184,15 @@ STOPPED = {"state": pb.TASK_STATE_SHUTDOWN, "desired": pb.TASK_STATE_SHUTDOWN}
         (a_step(FAILED, id="another"), "its task is gone"),
         (a_step(FAILED, err=" exit 1. ", status={"message": "started"}), "exit 1"),
         (a_step(pb.TASK_STATE_ORPHANED, status={"message": "node removed"}), "node removed"),
-        (a_step(ran=-20, **STOPPED), "it did not end within 10s"),
-        (a_step(**STOPPED), "it did not start within 10m0s"),
+        (a_step(ran=-20, **HAS_STOPPED), "it did not end within 10s"),
+        (a_step(**HAS_STOPPED), "it did not start within 10m0s"),
         (a_step(PENDING, node="", err="no node", created=-30), "no node"),
-        (a_step(ASSIGNED, node="down"), f"it {DOWN}"),
-        (a_step(node="down"), f"it {DOWN}"),
+        (a_step(ASSIGNED, node="down"), f"it {MAY_STILL_RUN}"),
+        (a_step(node="down"), f"it {MAY_STILL_RUN}"),
     ],
 )
 def test_a_step_that_fails_pauses_the_update_and_says_why(task, reason):
-    state = planned(at_steps(timeout=10), task, down_since(-30)).commit()
+    state = planned_steps(at_steps(timeout=10), task, down_since(-30)).commit()
 
     assert (state.status.state, state.status.message) == (PAUSED, f"web: pre_start failed: {reason}")
     assert state.service.gate.step_task_id == ""
@@ -209,7 +209,7 @@ def test_a_step_that_fails_pauses_the_update_and_says_why(task, reason):
 )
 def test_a_step_that_fails_is_rolled_back_if_there_is_a_stable_revision(action, stable, expected, author):
     service = at_steps(stable=stable, update_config={"failure_action": action})
-    state = planned(service, a_step(FAILED, status={"output": "no such table"}))
+    state = planned_steps(service, a_step(FAILED, status={"output": "no such table"}))
     (fail,), tx = state.plan.edits, Transaction(state.view, str)
 
     fail(tx)
@@ -227,7 +227,7 @@ def test_a_step_that_fails_is_rolled_back_if_there_is_a_stable_revision(action, 
     ],
 )
 def test_the_update_goes_on_when_its_last_step_has_succeeded(step, spec, expected):
-    state = planned(at_steps(2, step=step, **spec), a_step(COMPLETE)).commit()
+    state = planned_steps(at_steps(2, step=step, **spec), a_step(COMPLETE)).commit()
 
     gate = state.service.gate
     assert (gate.stage, gate.step, state.status.message) == expected

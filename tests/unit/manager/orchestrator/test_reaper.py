@@ -21,28 +21,22 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.orchestrator.one_plan import (
+from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, meanwhile, planned, woken
+from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.task_states import (
     ASSIGNED,
     COMPLETE,
     FAILED,
     NEW,
-    NODES,
     ORPHANED,
     PENDING,
     REMOVE,
     RUNNING,
     SHUTDOWN,
     STARTING,
-    commit,
-    effects_of,
-    meanwhile,
-    merged,
-    planned,
-    with_nodes,
-    woken,
 )
-
-SECOND = 1_000_000_000
+from tests.unit.manager.plans.variants import merged
+from tests.unit.manager.rollouts import SECOND
 
 
 def set_history(cluster: Cluster, limit: int) -> None:
@@ -253,7 +247,7 @@ def test_tasks_are_given_up_once_their_node_has_been_down_for_a_day(down_for, st
     planned(reaper, store, ("node", "a"))
 
     plan = planned(reaper, store, ("node", "a"), NOW + down_for)
-    commit(store, plan.edits)
+    effects_of_edits(store, plan.edits)
 
     assert (store.view.tasks.get(TASK.id).status.state, plan.requeue) == (state, requeue)
 
@@ -282,7 +276,7 @@ def after_a_day(store):
 def test_an_orphan_loses_its_addresses_and_says_if_its_node_was_removed(nodes, err, message):
     store = make_store(*nodes, merged(TASK, status=REPORTED))
 
-    commit(store, after_a_day(store))
+    effects_of_edits(store, after_a_day(store))
 
     status = pb.TaskStatus(state=ORPHANED, err=err, message=message, timestamp=NOW + DAY)
     assert store.view.tasks.get(TASK.id).status == status
@@ -292,7 +286,7 @@ def test_an_orphan_loses_its_addresses_and_says_if_its_node_was_removed(nodes, e
 def test_a_task_that_may_return_waits_until_its_node_is_removed(nodes, state):
     store = make_store(*nodes, MAY_RETURN)
 
-    commit(store, after_a_day(store))
+    effects_of_edits(store, after_a_day(store))
 
     assert store.view.tasks.get(TASK.id).status.state == state
 
@@ -312,7 +306,7 @@ def test_a_task_is_not_given_up_if_it_has_ended_or_its_node_is_back_since_the_pl
     meanwhile(store, value, change)
 
     assert edits
-    assert commit(store, edits) == []
+    assert effects_of_edits(store, edits) == []
 
 
 # ---- removal and history
@@ -346,7 +340,7 @@ def test_a_task_is_deleted_once_it_is_to_be_removed_and_no_node_runs_it(
         edits = planned(Reaper(), store, slot_key(task)).edits
 
         assert len(edits) == len(verbs)
-        assert commit(store, edits) == [f"{verb} web.1" for verb in verbs]
+        assert effects_of_edits(store, edits) == [f"{verb} web.1" for verb in verbs]
 
 
 @pytest.mark.parametrize(
@@ -367,7 +361,7 @@ def test_a_task_that_is_gone_assigned_or_wanted_since_the_plan_is_not_deleted(se
     meanwhile(store, task, change)
 
     assert edits
-    assert commit(store, edits) == []
+    assert effects_of_edits(store, edits) == []
 
 
 def history_left(service, clusters, ends, newest=None):

@@ -18,18 +18,10 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import BEHAVIOURS, Behaviour, Cluster
-from tests.unit.manager.orchestrator.one_plan import (
-    FAILED,
-    NEVER_RESTARTED,
-    OUTDATED,
-    REMOVE,
-    SHUTDOWN,
-    STARTING,
-    effects_of,
-    held_back,
-    planned,
-    with_nodes,
-)
+from tests.unit.manager.plans.controllers import effects_of, planned
+from tests.unit.manager.plans.nodes import with_nodes
+from tests.unit.manager.plans.task_states import FAILED, REMOVE, SHUTDOWN, STARTING
+from tests.unit.manager.plans.variants import NEVER_RESTARTED, OUTDATED, held_back
 
 
 def test_a_new_service_gets_one_running_task_per_replica() -> None:

@@ -7,11 +7,13 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator import restart
 from tests.builders import NOW
+from tests.unit.manager.plans.parameters import cases
+from tests.unit.manager.plans.slot_state import task
+from tests.unit.manager.plans.times import at
 from tests.unit.manager.rollouts import SECOND
-from tests.unit.manager.single_plan import at, cases, task
 
 
-def ended(seconds=0, state="failed", *, policy=None, interrupted=False, version=2, **fields):
+def ended_at(seconds=0, state="failed", *, policy=None, interrupted=False, version=2, **fields):
     """A task that was created, and has ended, that many seconds from now."""
     status = {"timestamp": at(seconds), "interrupted": interrupted}
     revision = {"spec": {"restart_policy": policy}, "spec_version": {"index": version}}
@@ -49,7 +51,7 @@ def test_the_delay_doubles_from_the_second_restart_up_to_the_longest(delay, long
     },
 )
 def test_restarts_in_a_row_are_counted_until_a_task_has_run_for_the_longest_delay(longest, fields, expected):
-    fourth = ended(policy={"max_delay_ns": longest * SECOND}, restarts=3, **fields)
+    fourth = ended_at(policy={"max_delay_ns": longest * SECOND}, restarts=3, **fields)
 
     assert restart.restarts_after(fourth) == expected
 
@@ -73,7 +75,7 @@ def test_a_start_is_due_at_its_time_or_if_that_is_too_far_ahead_to_be_believed(s
 )
 def test_the_condition_says_which_ends_are_final(condition, finally_complete, followed):
     states = ("running", "complete", "shutdown", "failed")
-    tasks = {state: ended(state=state, policy={"condition": condition}) for state in states}
+    tasks = {state: ended_at(state=state, policy={"condition": condition}) for state in states}
 
     assert [state for state in states if restart.is_finally_complete(tasks[state])] == finally_complete
     assert [state for state in states if restart.may_follow(tasks[state], [tasks[state]])] == followed
@@ -83,19 +85,19 @@ def test_the_condition_says_which_ends_are_final(condition, finally_complete, fo
     ("window", "others", "may_follow"),
     {
         "no other": (0, [], True),
-        "a second": (0, [ended(-3600)], False),
-        "more than allowed": (0, [ended(-3), ended(-2)], False),
-        "other revision": (0, [ended(-2, version=1)], True),
-        "stopped": (0, [ended(-2, "shutdown")], True),
-        "later": (0, [ended(1)], True),
-        "within the window": (30, [ended(-29)], False),
-        "at its beginning": (30, [ended(-30)], True),
-        "before it": (30, [ended(-31)], True),
+        "a second": (0, [ended_at(-3600)], False),
+        "more than allowed": (0, [ended_at(-3), ended_at(-2)], False),
+        "other revision": (0, [ended_at(-2, version=1)], True),
+        "stopped": (0, [ended_at(-2, "shutdown")], True),
+        "later": (0, [ended_at(1)], True),
+        "within the window": (30, [ended_at(-29)], False),
+        "at its beginning": (30, [ended_at(-30)], True),
+        "before it": (30, [ended_at(-31)], True),
     },
 )
 def test_only_earlier_failures_of_the_same_revision_within_the_window_are_attempts(
     window, others, may_follow
 ):
-    last = ended(policy={"max_attempts": 2, "window_ns": window * SECOND})
+    last = ended_at(policy={"max_attempts": 2, "window_ns": window * SECOND})
 
-    assert restart.may_follow(last, [*others, ended(-1), last]) is may_follow
+    assert restart.may_follow(last, [*others, ended_at(-1), last]) is may_follow

@@ -7,21 +7,21 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.rollout import roll_back
 from tests.builders import a_config, a_secret, a_service
-from tests.unit.manager.orchestrator.single_plan import (
-    State,
+from tests.unit.manager.plans.parameters import cases
+from tests.unit.manager.plans.rollout_state import (
+    RolloutState,
     deploy_again,
     new,
     old,
     remove_service,
     rolled,
-    seconds_of,
     unplaced,
     web,
 )
+from tests.unit.manager.plans.task_states import COMPLETE, FAILED, PENDING, SHUTDOWN, STARTING
+from tests.unit.manager.plans.times import seconds_of
 from tests.unit.manager.rollouts import SECOND
 
-PENDING, STARTING = pb.TASK_STATE_PENDING, pb.TASK_STATE_STARTING
-COMPLETE, SHUTDOWN, FAILED = pb.TASK_STATE_COMPLETE, pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_FAILED
 UPDATING, PAUSED, COMPLETED = pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_COMPLETED
 CONTINUE = {"failure_action": pb.FAILURE_ACTION_CONTINUE}
 START_FIRST = {"order": pb.UPDATE_ORDER_START_FIRST}
@@ -33,10 +33,6 @@ def gone(slot=1, **fields):
 
 def crashed(slot=1, ended=-20, **fields):
     return new(slot, FAILED, ended=ended, **fields)
-
-
-def cases(names, table):
-    return pytest.mark.parametrize(names, table.values(), ids=table)
 
 
 @cases(
@@ -176,7 +172,7 @@ def test_without_a_delay_the_next_slot_begins_as_soon_as_a_task_has_taken_over()
 
 
 @pytest.mark.parametrize(("order", "created"), [({}, []), (START_FIRST, [1])])
-@pytest.mark.parametrize("node", ["up", "drained"])
+@pytest.mark.parametrize("node", ["a", "drained"])
 def test_a_budget_that_is_spent_lets_only_tasks_begin_that_start_first(node, order, created):
     service = web(2, update_config=order, disruption_budget={"max_unavailable": 1})
     task = old(node=node, spec={"container_spec": {"hostname": "web-{{.Task.Slot}}"}})
@@ -341,13 +337,13 @@ def test_a_pause_names_the_newest_task_that_failed(tasks, message):
 @pytest.mark.parametrize("change", [deploy_again, remove_service])
 @pytest.mark.parametrize("action", [pb.FAILURE_ACTION_PAUSE, pb.FAILURE_ACTION_ROLLBACK])
 def test_a_failure_does_not_stop_an_update_that_has_begun_since(action, change):
-    state = State(web(update_config={"failure_action": action}), gone(), crashed())
+    state = RolloutState(web(update_config={"failure_action": action}), gone(), crashed())
 
     assert state.plan_rollout().is_dropped_after(change)
 
 
 def rolled_back(service, *objects, feature_level=7):
-    state = State(service, *objects, feature_level=feature_level)
+    state = RolloutState(service, *objects, feature_level=feature_level)
     return state.commit(roll_back(state.context, "failed"))
 
 

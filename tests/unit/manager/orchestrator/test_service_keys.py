@@ -16,13 +16,13 @@ from tests.builders import (
     a_task,
     make_store,
 )
-from tests.unit.manager.orchestrator.one_plan import (
+from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, planned, woken
+from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.task_states import (
     ASSIGNED,
     COMPLETE,
     FAILED,
     NEW,
-    NODES,
-    OUTDATED,
     PENDING,
     PREPARING,
     READY,
@@ -30,15 +30,8 @@ from tests.unit.manager.orchestrator.one_plan import (
     RUNNING,
     SHUTDOWN,
     STARTING,
-    WITH_VOLUME,
-    commit,
-    effects_of,
-    held_back,
-    merged,
-    planned,
-    with_nodes,
-    woken,
 )
+from tests.unit.manager.plans.variants import OUTDATED, WITH_VOLUME, held_back, merged
 
 WEB = a_service("web", id="web")
 AGENT = a_global_service("agent", id="agent")
@@ -209,7 +202,7 @@ def test_a_node_has_all_of_a_global_service_planned_only_for_an_update(service, 
 
     plan = planned(GLOBAL, store, ("node", "a"))
 
-    assert (plan.others, commit(store, plan.edits)) == (others, effects)
+    assert (plan.others, effects_of_edits(store, plan.edits)) == (others, effects)
 
 
 @pytest.mark.parametrize(("state", "others"), [(RUNNING, ["everywhere", "job"]), (COMPLETE, ["everywhere"])])

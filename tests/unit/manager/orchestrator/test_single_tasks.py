@@ -34,12 +34,13 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import now_or_never
-from tests.unit.manager.orchestrator.one_plan import (
+from tests.unit.manager.plans.controllers import effects_of_edits, meanwhile
+from tests.unit.manager.plans.nodes import NODES, with_nodes
+from tests.unit.manager.plans.task_states import (
     ASSIGNED,
     COMPLETE,
     FAILED,
     NEW,
-    NODES,
     ORPHANED,
     PENDING,
     READY,
@@ -48,12 +49,8 @@ from tests.unit.manager.orchestrator.one_plan import (
     RUNNING,
     SHUTDOWN,
     STARTING,
-    commit,
-    constrained,
-    meanwhile,
-    merged,
-    with_nodes,
 )
+from tests.unit.manager.plans.variants import constrained, merged
 
 WEB = a_service("web", id="web")
 LATER = NOW + timedelta(seconds=7)
@@ -225,7 +222,7 @@ def test_the_default_log_driver_is_for_tasks_without_log_settings(default, own, 
 
 def stopped(task):
     store = with_nodes(a_cluster(feature_level=FEATURE_LEVEL), task)
-    commit(store, [stop(task.id, LATER)])
+    effects_of_edits(store, [stop(task.id, LATER)])
     return store.view.tasks.get(task.id)
 
 
@@ -261,7 +258,7 @@ def test_a_task_that_is_stopped_on_a_node_against_its_constraints_says_so(state,
 def test_stopping_only_ever_advances_a_task(desired, effects):
     task = a_task(WEB, desired=desired)
 
-    assert commit(make_store(task), [stop("deleted", NOW), stop(task.id, NOW)]) == effects
+    assert effects_of_edits(make_store(task), [stop("deleted", NOW), stop(task.id, NOW)]) == effects
 
 
 @pytest.mark.parametrize(
@@ -274,7 +271,7 @@ def test_stopping_only_ever_advances_a_task(desired, effects):
     ],
 )
 def test_a_prepared_task_is_started_unless_it_was_stopped_or_has_ended_since(task, effects):
-    assert commit(make_store(task), [start_prepared("deleted"), start_prepared(task.id)]) == effects
+    assert effects_of_edits(make_store(task), [start_prepared("deleted"), start_prepared(task.id)]) == effects
 
 
 def test_a_slot_is_free_unless_a_task_is_wanted_in_it_or_is_being_created():

@@ -5,33 +5,34 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.slot import fill, replace, retire
 from tests.builders import NOW
-from tests.unit.manager.rollouts import SECOND
-from tests.unit.manager.single_plan import (
+from tests.unit.manager.plans.parameters import cases
+from tests.unit.manager.plans.slot_state import (
+    AT_CANARIES,
     BACKUP,
     DIRECTORY,
     GLOBAL,
-    HELD_BACK,
     JOB,
     NO_RESTART,
     NONE_UNAVAILABLE,
-    SHARE,
     SLOT_HOSTNAME,
     STABLE,
     START_FIRST,
     UPDATING,
     VOLUME,
-    State,
-    a_claim,
-    at,
-    cases,
+    SlotState,
     container,
-    directory,
     outdated,
     task,
     template,
     update_is,
-    volume,
+    with_directory,
+    with_volume,
 )
+from tests.unit.manager.plans.times import at, seconds_of
+from tests.unit.manager.plans.volumes import claim
+from tests.unit.manager.rollouts import SECOND
+
+SHARE = template(**with_volume(driver_config={"name": "netshare"}))
 
 RAN = {"running_since": at(-500)}
 
@@ -44,7 +45,7 @@ def stopping(name="old", desired="shutdown", since=-10, **fields):
     return task(name, "running", desired, updated_at=at(since), **RAN, **fields)
 
 
-def ended(name="between", **fields):
+def failed_task(name="between", **fields):
     return task(name, "failed", "shutdown", **fields)
 
 
@@ -62,7 +63,7 @@ def grace(seconds):
     {
         "alone": ([], [prepared()], "run new"),
         "alone, without a node": ([], [prepared("pending", on="")], "run new"),
-        "predecessor has ended": ([], [ended("old"), prepared(takes_place_of="old")], "run new"),
+        "predecessor has ended": ([], [failed_task("old"), prepared(takes_place_of="old")], "run new"),
         "backup": ([BACKUP], [prepared()], "wait 90s"),
         "delay": ([], [prepared(start_after=at(1))], "wait 1s"),
         "delay is over": ([], [prepared(start_after=at(0))], "run new"),
@@ -80,13 +81,13 @@ def grace(seconds):
     },
 )
 def test_a_prepared_task_starts_when_nothing_holds_it_back(settings, tasks, expected):
-    assert State(settings, tasks).plan_slots() == expected
+    assert SlotState(settings, tasks).plan_slots() == expected
 
 
 @cases(
     ("settings", "tasks", "expected"),
     {
-        "from the order to stop": ([], [stopping(since=-69, on="n2"), prepared()], "wait 1s"),
+        "from the order to stop": ([], [stopping(since=-69, on="b"), prepared()], "wait 1s"),
         "from its own creation": ([], [stopping(), prepared(created_at=at(-5))], "wait 65s"),
         "long grace period": ([grace(300)], [stopping(), prepared()], "wait 350s"),
         "no grace period": ([grace(0)], [stopping(), prepared()], "wait 50s"),
@@ -95,28 +96,33 @@ def test_a_prepared_task_starts_when_nothing_holds_it_back(settings, tasks, expe
         "scaled away": ([grace(300)], [stopping(desired="remove"), prepared()], "wait 50s"),
         "removed service": ([DIRECTORY], [leftover(), prepared()], "wait 60s"),
         "other removed service": ([DIRECTORY], [leftover("wiki"), prepared()], "wait 60s"),
-        "removed service, other data": ([VOLUME], [leftover(spec=directory()), prepared()], "run new"),
+        "removed service, other data": ([VOLUME], [leftover(spec=with_directory()), prepared()], "run new"),
     },
 )
 def test_a_predecessor_is_awaited_for_its_grace_period_and_a_minute(settings, tasks, expected):
-    assert State(settings, tasks).plan_slots() == expected
+    assert SlotState(settings, tasks).plan_slots() == expected
 
 
 @cases(
     ("settings", "old", "node", "expected"),
     {
-        "same node": ([], {}, "n1", "wait 60s"),
-        "other node": ([], {}, "n2", "run new"),
-        "other node, reversed": ([], {"on": "n2"}, "n1", "run new"),
-        "other node, shared volume": ([SHARE], {}, "n2", "wait 60s"),
-        "scaled away": ([], {"desired": "remove"}, "n1", "run new"),
-        "scaled away, same data": ([DIRECTORY], {"desired": "remove"}, "n1", "wait 60s"),
-        "scaled away, other data": ([DIRECTORY], {"desired": "remove", "spec": volume()}, "n1", "run new"),
-        "scaled away, other node": ([DIRECTORY], {"desired": "remove"}, "n2", "run new"),
+        "same node": ([], {}, "a", "wait 60s"),
+        "other node": ([], {}, "b", "run new"),
+        "other node, reversed": ([], {"on": "b"}, "a", "run new"),
+        "other node, shared volume": ([SHARE], {}, "b", "wait 60s"),
+        "scaled away": ([], {"desired": "remove"}, "a", "run new"),
+        "scaled away, same data": ([DIRECTORY], {"desired": "remove"}, "a", "wait 60s"),
+        "scaled away, other data": (
+            [DIRECTORY],
+            {"desired": "remove", "spec": with_volume()},
+            "a",
+            "run new",
+        ),
+        "scaled away, other node": ([DIRECTORY], {"desired": "remove"}, "b", "run new"),
     },
 )
 def test_an_overdue_predecessor_is_awaited_only_for_its_place_or_its_data(settings, old, node, expected):
-    assert State(settings, [stopping(since=-70, **old), prepared(on=node)]).plan_slots() == expected
+    assert SlotState(settings, [stopping(since=-70, **old), prepared(on=node)]).plan_slots() == expected
 
 
 @cases(
@@ -132,12 +138,12 @@ def test_an_overdue_predecessor_is_awaited_only_for_its_place_or_its_data(settin
     },
 )
 def test_a_predecessor_on_a_lost_node_is_awaited_only_if_it_must_not_run_twice(settings, old, expected):
-    assert State(settings, [stopping(**old), prepared()]).plan_slots() == expected
+    assert SlotState(settings, [stopping(**old), prepared()]).plan_slots() == expected
 
 
 def test_a_task_whose_volume_was_claimed_on_another_node_does_not_wait_for_the_lost_one():
-    state = State([VOLUME], [stopping(on="down"), prepared()])
-    state.view.volume_claims.put(a_claim("n1"))
+    state = SlotState([VOLUME], [stopping(on="down"), prepared()])
+    state.view.volume_claims.put(claim("data", "a", has_data=True))
 
     assert state.plan_slots() == "run new"
 
@@ -152,39 +158,39 @@ def test_a_task_whose_volume_was_claimed_on_another_node_does_not_wait_for_the_l
         "same directory": ([DIRECTORY], stopping(), prepared(), "wait 60s"),
         "same directory, start first": ([DIRECTORY, START_FIRST], stopping(), prepared(), "run new"),
         "same volume, start first": ([VOLUME, START_FIRST], stopping(), prepared(), "wait 60s"),
-        "other data": ([DIRECTORY], stopping(spec=volume()), prepared(), "run new"),
-        "other node": ([DIRECTORY], stopping(), prepared(on="n2"), "run new"),
-        "other node, reversed": ([DIRECTORY], stopping(on="n2"), prepared(), "run new"),
-        "removed service": ([DIRECTORY], leftover(), prepared(on="n2"), "wait 60s"),
-        "other removed service": ([DIRECTORY], leftover("wiki"), prepared(on="n2"), "wait 60s"),
+        "other data": ([DIRECTORY], stopping(spec=with_volume()), prepared(), "run new"),
+        "other node": ([DIRECTORY], stopping(), prepared(on="b"), "run new"),
+        "other node, reversed": ([DIRECTORY], stopping(on="b"), prepared(), "run new"),
+        "removed service": ([DIRECTORY], leftover(), prepared(on="b"), "wait 60s"),
+        "other removed service": ([DIRECTORY], leftover("wiki"), prepared(on="b"), "wait 60s"),
     },
 )
 def test_a_task_may_start_beside_a_stopping_one_that_another_has_run_beside(settings, old, new, expected):
-    assert State(settings, [old, ended(**RAN), new]).plan_slots() == expected
+    assert SlotState(settings, [old, failed_task(**RAN), new]).plan_slots() == expected
 
 
 @cases(
     "earlier",
     {
-        "the next one never ran": [stopping(), ended()],
-        "one ran before it": [ended("first", **RAN), stopping()],
-        "two are stopping": [stopping("first"), stopping(), ended(**RAN)],
+        "the next one never ran": [stopping(), failed_task()],
+        "one ran before it": [failed_task("first", **RAN), stopping()],
+        "two are stopping": [stopping("first"), stopping(), failed_task(**RAN)],
     },
 )
 def test_a_slot_runs_no_more_tasks_at_once_than_it_has_before(earlier):
-    assert State([], [*earlier, prepared()]).plan_slots() == "wait 60s"
+    assert SlotState([], [*earlier, prepared()]).plan_slots() == "wait 60s"
 
 
 @cases(
     ("settings", "old_node", "new", "expected"),
     {
-        "other node": ([], "n1", {"on": "n2", "takes_place_of": "old"}, "stop new"),
-        "other node, reversed": ([], "n2", {"takes_place_of": "old"}, "stop new"),
+        "other node": ([], "a", {"on": "b", "takes_place_of": "old"}, "stop new"),
+        "other node, reversed": ([], "b", {"takes_place_of": "old"}, "stop new"),
         "old one has to leave": ([], "drained", {"takes_place_of": "old"}, "stop new"),
-        "same node": ([], "n1", {"takes_place_of": "old"}, ""),
-        "start first": ([START_FIRST], "n2", {"takes_place_of": "old"}, ""),
-        "waits for none": ([], "n2", {}, "run new"),
-        "waits for another": ([], "n2", {"takes_place_of": "unknown"}, ""),
+        "same node": ([], "a", {"takes_place_of": "old"}, ""),
+        "start first": ([START_FIRST], "b", {"takes_place_of": "old"}, ""),
+        "waits for none": ([], "b", {}, "run new"),
+        "waits for another": ([], "b", {"takes_place_of": "unknown"}, ""),
     },
 )
 def test_a_task_that_a_budget_keeps_waiting_gives_its_node_to_a_missing_replica(
@@ -193,7 +199,7 @@ def test_a_task_that_a_budget_keeps_waiting_gives_its_node_to_a_missing_replica(
     missing = task("missing", "pending", on="", slot=2, status={"err": "no suitable node"})
     tasks = [outdated("old", on=old_node), prepared(**new), missing]
 
-    assert State([NONE_UNAVAILABLE, *settings], tasks).plan_slots() == expected
+    assert SlotState([NONE_UNAVAILABLE, *settings], tasks).plan_slots() == expected
 
 
 @cases(
@@ -228,28 +234,29 @@ def test_a_task_that_a_budget_keeps_waiting_gives_its_node_to_a_missing_replica(
     },
 )
 def test_a_task_that_has_ended_or_must_leave_is_replaced_if_another_may_follow(settings, tasks, expected):
-    assert State(settings, tasks).plan_slots() == expected
+    assert SlotState(settings, tasks).plan_slots() == expected
 
 
 @cases(
     ("settings", "old", "start_after", "restarts"),
     {
-        "failed": ([], task("old", "failed"), at(5), 0),
+        "failed": ([], task("old", "failed"), 5, 0),
         "no delay": ([template(restart_policy={"delay_ns": 0})], task("old", "failed"), None, 0),
         "orphaned": ([], task("old", "orphaned"), None, 0),
         "node down": ([], task("old", on="down"), None, 0),
-        "drained within its delay": ([], prepared(on="drained", start_after=at(3), restarts=4), at(3), 4),
+        "drained within its delay": ([], prepared(on="drained", start_after=at(3), restarts=4), 3, 4),
     },
 )
 def test_a_successor_waits_for_the_restart_delay_unless_the_node_was_lost(
     settings, old, start_after, restarts
 ):
-    state = State(settings, [old])
+    state = SlotState(settings, [old])
 
     state.plan_slots()
 
     (new,) = state.created
-    assert (new.start_after if new.HasField("start_after") else None, new.restarts) == (start_after, restarts)
+    delay_seconds = seconds_of(new.start_after) if new.HasField("start_after") else None
+    assert (delay_seconds, new.restarts) == (start_after, restarts)
 
 
 @pytest.mark.parametrize(
@@ -257,7 +264,7 @@ def test_a_successor_waits_for_the_restart_delay_unless_the_node_was_lost(
     [("none", "image:1"), ("paused", "image:0"), ("completed", "image:1"), ("rollback_paused", "image:1")],
 )
 def test_an_outdated_task_is_restarted_in_its_own_revision_only_while_the_update_is_paused(update, image):
-    state = State([update_is(update)], [outdated("old", "failed")])
+    state = SlotState([update_is(update)], [outdated("old", "failed")])
 
     state.plan_slots()
 
@@ -266,7 +273,9 @@ def test_an_outdated_task_is_restarted_in_its_own_revision_only_while_the_update
 
 @pytest.mark.parametrize(("desired", "awaited"), [("running", "old"), ("shutdown", "")])
 def test_the_successor_of_a_failed_task_waits_for_the_same_task_while_that_serves(desired, awaited):
-    state = State([], [outdated("old", "running", desired), task("new", "rejected", takes_place_of="old")])
+    state = SlotState(
+        [], [outdated("old", "running", desired), task("new", "rejected", takes_place_of="old")]
+    )
 
     state.plan_slots()
 
@@ -285,9 +294,9 @@ def test_the_successor_of_a_failed_task_waits_for_the_same_task_while_that_serve
     },
 )
 def test_a_task_is_retired_only_if_it_is_still_wanted_and_its_budget_allows_it(settings, old, expected):
-    state = State(settings, [old])
+    state = SlotState(settings, [old])
 
-    assert state.commit(retire(state.context, task("old"))) == expected
+    assert state.changes_by(retire(state.context, task("old"))) == expected
 
 
 @cases(
@@ -303,20 +312,23 @@ def test_a_task_is_retired_only_if_it_is_still_wanted_and_its_budget_allows_it(s
     },
 )
 def test_only_a_task_that_may_still_run_on_a_node_that_is_down_may_return(old, may_return, error):
-    state = State([], [old])
+    state = SlotState([], [old])
     state.view.nodes.put(pb.Node(id="unknown"))
 
-    assert state.commit(retire(state.context, old)) == "stop old"
+    assert state.changes_by(retire(state.context, old)) == "stop old"
     assert (state["old"].may_return, state["old"].status.err) == (may_return, error)
 
 
 def test_a_task_on_a_node_that_is_down_names_the_nodes_reason():
-    state = State([], [task("old", on="down")])
+    state = SlotState([], [task("old", on="down")])
     state.change(state.view.nodes, "down", status={"message": "engine is gone"})
 
     state.plan_slots()
 
-    assert (state["old"].status.err, state["old"].node_lost_at) == ("node down: engine is gone", at(0))
+    assert (state["old"].status.err, seconds_of(state["old"].node_lost_at)) == (
+        "node down: engine is gone",
+        0,
+    )
 
 
 @cases(
@@ -333,12 +345,12 @@ def test_a_task_on_a_node_that_is_down_names_the_nodes_reason():
 )
 @pytest.mark.parametrize("times", [1, 2])
 def test_a_task_gets_one_successor_however_often_that_is_planned(settings, tasks, options, expected, times):
-    state = State(settings, tasks)
+    state = SlotState(settings, tasks)
 
-    assert state.commit(*[replace(state.context, state["old"], **options)] * times) == expected
+    assert state.changes_by(*[replace(state.context, state["old"], **options)] * times) == expected
 
 
-def remove_service(state):
+def delete_service(state):
     state.view.services.remove("web")
 
 
@@ -346,7 +358,7 @@ def add_canary(state):
     state.change(state.view.services, "web", spec={"canary": {"tasks": 1}})
 
 
-def delete_task(state):
+def delete_old(state):
     state.view.tasks.remove("old")
 
 
@@ -358,24 +370,24 @@ def add_task(state):
     state.add(task("other"))
 
 
-@pytest.mark.parametrize("happen", [remove_service, add_canary, delete_task, stop_task])
+@pytest.mark.parametrize("happen", [delete_service, add_canary, delete_old, stop_task])
 def test_a_replacement_is_dropped_if_its_task_or_service_has_changed_since_the_plan(happen):
-    state = State([], [task("old")])
+    state = SlotState([], [task("old")])
     planned = replace(state.context, state["old"])
 
     happen(state)
 
-    assert state.commit(planned) == ""
+    assert state.changes_by(planned) == ""
 
 
 @pytest.mark.parametrize(("is_canary", "expected"), [(True, ""), (False, "create, stop old")])
 def test_only_a_canary_is_dropped_if_the_gate_has_changed_since_the_plan(is_canary, expected):
-    state = State([HELD_BACK], [outdated("old")])
+    state = SlotState([AT_CANARIES], [outdated("old")])
     planned = replace(state.context, state["old"], is_canary=is_canary)
 
     state.change(state.view.services, "web", gate={"step": 1})
 
-    assert state.commit(planned) == expected
+    assert state.changes_by(planned) == expected
 
 
 @cases(
@@ -383,15 +395,15 @@ def test_only_a_canary_is_dropped_if_the_gate_has_changed_since_the_plan(is_cana
     {
         "usually the present one": ([], {}, "image:1"),
         "kept": ([], {"keep_revision": True}, "image:0"),
-        "held back": ([HELD_BACK], {}, "image:0"),
-        "canary": ([HELD_BACK], {"is_canary": True}, "image:1"),
-        "given": ([HELD_BACK], {"like": pb.Task(spec=container(image="image:7"))}, "image:7"),
+        "held back": ([AT_CANARIES], {}, "image:0"),
+        "canary": ([AT_CANARIES], {"is_canary": True}, "image:1"),
+        "given": ([AT_CANARIES], {"like": pb.Task(spec=container(image="image:7"))}, "image:7"),
     },
 )
 def test_a_successor_gets_the_revision_that_is_trusted(settings, options, image):
-    state = State(settings, [outdated("old")])
+    state = SlotState(settings, [outdated("old")])
 
-    state.commit(replace(state.context, state["old"], **options))
+    state.changes_by(replace(state.context, state["old"], **options))
 
     assert [each.spec.container_spec.image for each in state.created] == [image]
 
@@ -399,20 +411,20 @@ def test_a_successor_gets_the_revision_that_is_trusted(settings, options, image)
 @cases(
     ("settings", "old", "options", "expected"),
     {
-        "after an ended task": ([], ended("old"), {}, (pb.TASK_STATE_RUNNING, "")),
+        "after an ended task": ([], failed_task("old"), {}, (pb.TASK_STATE_RUNNING, "")),
         "after a running task": ([], task("old"), {}, (pb.TASK_STATE_READY, "")),
-        "with a delay": ([], ended("old"), {"start_after": NOW}, (pb.TASK_STATE_READY, "")),
-        "on a given node": ([], ended("old"), {"node_id": "n2"}, (pb.TASK_STATE_RUNNING, "n2")),
-        "global": ([GLOBAL], ended("old"), {}, (pb.TASK_STATE_RUNNING, "n1")),
-        "job": ([JOB], ended("old", job_iteration={"index": 3}), {}, (pb.TASK_STATE_COMPLETE, "")),
+        "with a delay": ([], failed_task("old"), {"start_after": NOW}, (pb.TASK_STATE_READY, "")),
+        "on a given node": ([], failed_task("old"), {"node_id": "b"}, (pb.TASK_STATE_RUNNING, "b")),
+        "global": ([GLOBAL], failed_task("old"), {}, (pb.TASK_STATE_RUNNING, "a")),
+        "job": ([JOB], failed_task("old", job_iteration={"index": 3}), {}, (pb.TASK_STATE_COMPLETE, "")),
     },
 )
 def test_a_successor_is_only_prepared_if_it_has_to_wait_and_has_a_node_only_if_bound(
     settings, old, options, expected
 ):
-    state = State(settings, [old])
+    state = SlotState(settings, [old])
 
-    state.commit(replace(state.context, state["old"], **options))
+    state.changes_by(replace(state.context, state["old"], **options))
 
     (new,) = state.created
     assert (new.desired_state, new.node_id) == expected
@@ -425,37 +437,37 @@ def test_a_successor_inherits_the_wait_for_a_task_that_is_still_wanted(serving, 
         task(name, desired="running" if name == serving else "shutdown")
         for name in ("another", "old", "other")
     ]
-    state = State([], [*others, prepared(takes_place_of="old")])
+    state = SlotState([], [*others, prepared(takes_place_of="old")])
 
-    state.commit(replace(state.context, state["new"]))
+    state.changes_by(replace(state.context, state["new"]))
 
     assert [each.takes_place_of for each in state.created] == [awaited]
 
 
-@pytest.mark.parametrize("happen", [remove_service, add_canary, add_task])
+@pytest.mark.parametrize("happen", [delete_service, add_canary, add_task])
 def test_a_slot_is_not_filled_if_it_or_its_service_has_changed_since_the_plan(happen):
-    state = State([], [])
+    state = SlotState([], [])
     planned = fill(state.context, 1, "", [])
 
     happen(state)
 
-    assert state.commit(planned) == ""
+    assert state.changes_by(planned) == ""
 
 
 @cases(
     ("settings", "run", "images"),
     {
         "released": ([], None, ["image:1"]),
-        "held back": ([HELD_BACK, STABLE], None, ["image:0"]),
-        "first deployment is held back": ([HELD_BACK], None, []),
+        "held back": ([AT_CANARIES, STABLE], None, ["image:0"]),
+        "first deployment is held back": ([AT_CANARIES], None, []),
         "present run": ([JOB], 3, ["image:1"]),
         "replaced run": ([JOB], 2, []),
     },
 )
 def test_an_empty_slot_is_filled_only_with_what_may_run(settings, run, images):
-    state = State(settings, [])
+    state = SlotState(settings, [])
 
-    state.commit(fill(state.context, 1, "", [], run=run))
+    state.changes_by(fill(state.context, 1, "", [], run=run))
 
     assert [each.spec.container_spec.image for each in state.created] == images
 
@@ -463,26 +475,26 @@ def test_an_empty_slot_is_filled_only_with_what_may_run(settings, run, images):
 @cases(
     ("settings", "tasks", "desired"),
     {
-        "ended task": ([], [ended()], pb.TASK_STATE_RUNNING),
+        "ended task": ([], [failed_task()], pb.TASK_STATE_RUNNING),
         "stopping task": ([], [stopping()], pb.TASK_STATE_READY),
         "data in use": ([VOLUME], [leftover()], pb.TASK_STATE_READY),
-        "data that only the canary has": ([VOLUME, HELD_BACK, STABLE], [leftover()], pb.TASK_STATE_RUNNING),
+        "data that only the canary has": ([VOLUME, AT_CANARIES, STABLE], [leftover()], pb.TASK_STATE_RUNNING),
     },
 )
 def test_the_task_of_an_empty_slot_is_only_prepared_while_its_slot_or_data_is_in_use(
     settings, tasks, desired
 ):
-    state = State(settings, tasks)
+    state = SlotState(settings, tasks)
 
-    state.commit(fill(state.context, 1, "", state.view.tasks.find("service", "web")))
+    state.changes_by(fill(state.context, 1, "", state.view.tasks.find("service", "web")))
 
     assert [each.desired_state for each in state.created] == [desired]
 
 
 @pytest.mark.parametrize(("earlier", "version"), [(1, 2), (4, 4), (6, 5)])
 def test_a_stable_task_counts_as_its_slots_newest_but_as_older_than_the_canaries(earlier, version):
-    state = State([HELD_BACK, STABLE], [ended("old", spec_version={"index": earlier})])
+    state = SlotState([AT_CANARIES, STABLE], [failed_task("old", spec_version={"index": earlier})])
 
-    state.commit(fill(state.context, 1, "", [state["old"]]))
+    state.changes_by(fill(state.context, 1, "", [state["old"]]))
 
     assert [each.spec_version.index for each in state.created] == [version]

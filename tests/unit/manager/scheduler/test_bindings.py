@@ -7,21 +7,10 @@ from swarmlet.manager.scheduler import volumes
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.rules.volumes import VolumeKey, expected_node_id
 from tests.builders import a_cluster, a_node, a_task
-from tests.unit.manager.scheduler.states import (
-    DOWN,
-    claim,
-    ended,
-    folder,
-    host,
-    in_both_orders,
-    moving,
-    path,
-    pinned,
-    running,
-    state,
-    using,
-    volume,
-)
+from tests.unit.manager.plans.nodes import DOWN, host
+from tests.unit.manager.plans.parameters import in_both_orders
+from tests.unit.manager.plans.placement import cluster_store, ended, pinned, running, using
+from tests.unit.manager.plans.volumes import claim, folder, moving_claim, path, volume
 from tests.unit.manager.scheduling import a_waiting_task
 
 DB, TWO, APART = pinned(volume()), pinned(volume(), volume("logs")), pinned(volume(), max_replicas=1)
@@ -34,7 +23,7 @@ RELEASE = '"swarmlet volume release data" starts without the data'
 
 def binding(service, *objects, level=7, **fields):
     task = a_waiting_task(service, **fields)
-    return Bindings(state(service, *objects, task, level=level).view).of(task)
+    return Bindings(cluster_store(service, *objects, task, level=level).view).of(task)
 
 
 def without_inventory(name, runtime="docker"):
@@ -81,7 +70,7 @@ def test_data_without_a_claim_binds_a_task_to_the_only_node_that_can_have_it(ser
 @pytest.mark.parametrize(
     ("service", "objects", "problem"),
     [
-        (DB, [host("n2"), moving("data", "n1", "n2")], "waits while its volume data is moved to n2"),
+        (DB, [host("n2"), moving_claim("data", "n1", "n2")], "waits while its volume data is moved to n2"),
         (
             DB,
             [host("n1"), host("n2"), running(DB, "n1", 2), running(DB, "n2", 3)],
@@ -228,7 +217,7 @@ def test_an_unbound_task_prefers_the_node_of_a_released_claim_or_of_other_users(
 )
 def test_a_task_follows_what_the_same_pass_has_just_placed(service, fields, expected):
     first = pinned(volume(), folder(), name="first")
-    bindings = Bindings(state(host("n1"), first, service).view)
+    bindings = Bindings(cluster_store(host("n1"), first, service).view)
     bindings.plan(bindings.of(a_waiting_task(first)), "n1")
 
     found = bindings.of(a_waiting_task(service, **fields))
@@ -238,7 +227,7 @@ def test_a_task_follows_what_the_same_pass_has_just_placed(service, fields, expe
 
 def test_nodes_are_taken_by_the_claims_of_other_replicas_also_by_planned_ones():
     claims = [claim("data", "n1", 1), claim("data", "n2", 2), claim("data", "n3", 3, released=True)]
-    bindings = Bindings(state(APART, *claims).view)
+    bindings = Bindings(cluster_store(APART, *claims).view)
     bindings.plan(bindings.of(a_waiting_task(APART, 4)), "n4")
 
     assert bindings.taken_nodes(VolumeKey("data", 2)) == {"n1", "n4"}

@@ -10,19 +10,9 @@ from swarmlet.manager.scheduler.predecessors import (
     replaced_on_nodes,
 )
 from tests.builders import a_task
-from tests.unit.manager.scheduler.states import (
-    DRAINED,
-    PREPARED,
-    STOPPED,
-    ended,
-    folder,
-    host,
-    path,
-    running,
-    state,
-    using,
-    volume,
-)
+from tests.unit.manager.plans.nodes import DRAINED, host
+from tests.unit.manager.plans.placement import PREPARED, STOPPED, cluster_store, ended, running, using
+from tests.unit.manager.plans.volumes import folder, path, volume
 from tests.unit.manager.scheduling import a_waiting_task
 
 PLAIN, DB, STICKY = using(), using(volume()), using(volume(), sticky_volumes=True)
@@ -54,7 +44,7 @@ with_any_id = pytest.mark.parametrize("task_id", ["aaa", "zzz"])
 def test_a_prepared_task_follows_the_one_that_still_uses_a_node_for_its_slot(task_id, old, new, expected):
     task = a_task(PLAIN, id=task_id, **{"state": pb.TASK_STATE_PENDING, **new})
 
-    found = predecessor_of(state(running(PLAIN, "n1", id="old", **old), task).view, task)
+    found = predecessor_of(cluster_store(running(PLAIN, "n1", id="old", **old), task).view, task)
 
     assert (found and found.id) == expected
 
@@ -75,7 +65,10 @@ def test_a_running_task_counts_as_replaced_unless_its_successor_seeks_another_no
 ):
     task = a_waiting_task(service, **PREPARED, **new)
 
-    assert replaced_on_nodes(state(running(service, "n1", id="old", **old), task).view, [task]) == expected
+    assert (
+        replaced_on_nodes(cluster_store(running(service, "n1", id="old", **old), task).view, [task])
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -94,7 +87,7 @@ def test_a_running_task_counts_as_replaced_unless_its_successor_seeks_another_no
 )
 def test_a_predecessor_stops_first_if_both_would_use_the_same_data_or_device(service, new, node_id, expected):
     task = a_waiting_task(service, **new)
-    view = state(host("n1", "app"), service, running(service, "n1", id="old"), task).view
+    view = cluster_store(host("n1", "app"), service, running(service, "n1", id="old"), task).view
 
     assert has_to_stop_first(view, task, node_id) == expected
 
@@ -117,7 +110,7 @@ def test_a_predecessor_stops_first_if_both_would_use_the_same_data_or_device(ser
 )
 def test_only_a_replica_with_data_returns_to_the_node_of_its_slot(service, fields, expected):
     task = a_waiting_task(service, **fields)
-    view = state(service, ended(service, "n1", **fields), task).view
+    view = cluster_store(service, ended(service, "n1", **fields), task).view
 
     assert previous_node(view, task) == expected
 
@@ -137,14 +130,14 @@ def test_only_a_replica_with_data_returns_to_the_node_of_its_slot(service, field
 def test_the_data_is_where_the_slot_last_ran_with_it(task_id, service, earlier, expected):
     task = a_waiting_task(service, id=task_id, node_id="own")
 
-    assert previous_node(state(service, *earlier, task).view, task) == expected
+    assert previous_node(cluster_store(service, *earlier, task).view, task) == expected
 
 
 @pytest.mark.parametrize(("fields", "expected"), [({}, ""), (IN_PLACE, "n1")])
 def test_a_task_that_starts_first_does_not_follow_a_volume_that_is_still_written_to(fields, expected):
     task = a_waiting_task(DB, **PREPARED, **fields)
 
-    assert previous_node(state(DB, running(DB, "n1", id="old"), task).view, task) == expected
+    assert previous_node(cluster_store(DB, running(DB, "n1", id="old"), task).view, task) == expected
 
 
 @pytest.mark.parametrize(
@@ -163,14 +156,17 @@ def test_a_task_that_starts_first_does_not_follow_a_volume_that_is_still_written
 def test_the_first_task_of_a_single_replica_goes_to_the_only_node_with_its_volume(objects, slot, expected):
     task = a_waiting_task(DB, slot)
 
-    assert previous_node(state(host("n1", "data"), *objects, task).view, task) == expected
+    assert previous_node(cluster_store(host("n1", "data"), *objects, task).view, task) == expected
 
 
 def test_one_of_several_replicas_goes_to_the_node_with_the_volume_that_is_named_after_its_slot():
     service = using(volume("data-{{.Task.Slot}}"), replicas=2)
     task = a_waiting_task(service, 2)
 
-    assert previous_node(state(host("n1", "data-1"), host("n2", "data-2"), service, task).view, task) == "n2"
+    assert (
+        previous_node(cluster_store(host("n1", "data-1"), host("n2", "data-2"), service, task).view, task)
+        == "n2"
+    )
 
 
 def step(node_id="n1", revision=5, **fields):
@@ -201,7 +197,7 @@ def ran(revision):
 )
 def test_a_task_goes_where_pre_start_has_completed_for_its_slot(task_id, is_sticky, earlier, expected):
     task = a_waiting_task(using(volume(), revision=5, sticky_volumes=is_sticky), 2, id=task_id)
-    view = state(host("n1"), host("n2"), host("drained", **DRAINED), *earlier, task).view
+    view = cluster_store(host("n1"), host("n2"), host("drained", **DRAINED), *earlier, task).view
 
     assert previous_node(view, task) == expected
 
@@ -210,6 +206,6 @@ def test_a_task_goes_where_pre_start_has_completed_for_its_slot(task_id, is_stic
 @pytest.mark.parametrize(("revision", "expected"), [(3, "n1"), (4, "n2"), (5, "n2")])
 def test_only_the_first_task_after_pre_start_follows_it(task_id, revision, expected):
     task = a_waiting_task(using(volume(), revision=5), 2, id=task_id)
-    view = state(host("n1"), host("n2"), step(revision=4), ran(revision), task).view
+    view = cluster_store(host("n1"), host("n2"), step(revision=4), ran(revision), task).view
 
     assert previous_node(view, task) == expected

@@ -9,7 +9,9 @@ from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeInfo
 from tests.builders import NOW, a_task
-from tests.unit.manager.scheduler.states import DOWN, host, in_both_orders, running, using
+from tests.unit.manager.plans.nodes import DOWN, host
+from tests.unit.manager.plans.parameters import in_both_orders
+from tests.unit.manager.plans.placement import running, using
 from tests.unit.manager.scheduling import a_waiting_task
 
 WEB, OTHER = using(name="web"), using(name="other")

@@ -26,11 +26,11 @@ def sized(name, replicas, gib, **spec):
     return a_service(name, replicas, id=name, task_template=needs(gib), **spec)
 
 
-def running(service, count):
+def with_tasks(service, count):
     return [service, *(a_task(service, slot + 1, node_id="a") for slot in range(count))]
 
 
-async def unplaced(services, *objects, node=NODE, **request):
+async def without_node(services, *objects, node=NODE, **request):
     """Returns how many tasks of each service get no node and why, and checks that nothing was stored."""
     view = make_store(node, *objects).view
     before = [str(value) for value in (*view.services, *view.tasks)]
@@ -52,15 +52,15 @@ def a_trial(*objects):
 
 
 async def test_tasks_that_find_no_room_beside_those_that_run_are_counted():
-    found = await unplaced([sized("web", 5, 1), sized("api", 2, 0)], *running(sized("db", 1, 1), 1))
+    found = await without_node([sized("web", 5, 1), sized("api", 2, 0)], *with_tasks(sized("db", 1, 1), 1))
 
     assert found == {"web": [(2, NO_ROOM)], "api": []}
 
 
 async def test_a_service_that_is_removed_makes_room():
-    db = running(sized("db", 1, 4), 1)
+    db = with_tasks(sized("db", 1, 4), 1)
 
-    assert await unplaced([sized("web", 1, 4)], *db, removed_service_ids=["db"]) == {"web": []}
+    assert await without_node([sized("web", 1, 4)], *db, removed_service_ids=["db"]) == {"web": []}
 
 
 @pytest.mark.parametrize(
@@ -69,18 +69,18 @@ async def test_a_service_that_is_removed_makes_room():
     ids=["fewer", "smaller", "smaller, started first"],
 )
 async def test_a_service_that_shrinks_makes_room(db):
-    found = await unplaced([sized("web", 3, 1), db], *running(sized("db", 2, 2), 2))
+    found = await without_node([sized("web", 3, 1), db], *with_tasks(sized("db", 2, 2), 2))
 
     assert found == {"web": [(1, NO_ROOM)], "db": []}
 
 
 @pytest.mark.parametrize(("gib", "expected"), [(4, []), (5, [(1, NO_ROOM)])])
 async def test_an_updated_task_may_have_the_room_of_the_one_before(gib, expected):
-    assert await unplaced([sized("db", 1, gib)], *running(sized("db", 1, 3), 1)) == {"db": expected}
+    assert await without_node([sized("db", 1, gib)], *with_tasks(sized("db", 1, 3), 1)) == {"db": expected}
 
 
 async def test_a_task_keeps_its_room_if_its_successor_finds_none():
-    found = await unplaced([sized("db", 1, 5), sized("web", 2, 1)], *running(sized("db", 1, 3), 1))
+    found = await without_node([sized("db", 1, 5), sized("web", 2, 1)], *with_tasks(sized("db", 1, 3), 1))
 
     assert found == {"db": [(1, NO_ROOM)], "web": [(1, NO_ROOM)]}
 
@@ -89,33 +89,33 @@ async def test_a_slot_that_was_given_up_needs_no_room():
     web = sized("web", 1, 5)
     ended = a_task(web, 1, pb.TASK_STATE_FAILED, pb.TASK_STATE_SHUTDOWN, "a")
 
-    assert await unplaced([web], web, ended) == {"web": []}
+    assert await without_node([web], web, ended) == {"web": []}
 
 
 @pytest.mark.parametrize("state", [pb.TASK_STATE_NEW, pb.TASK_STATE_RUNNING])
 async def test_errors_that_are_not_the_schedulers_are_not_reported(state):
     web = sized("web", 1, 1)
 
-    assert await unplaced([web], web, a_task(web, 1, state, status={"err": "other"})) == {"web": []}
+    assert await without_node([web], web, a_task(web, 1, state, status={"err": "other"})) == {"web": []}
 
 
 async def test_a_scheduled_job_gets_the_room_that_the_services_leave():
     job = a_job("job", 2, schedule=NIGHTLY, task_template=needs(2))
 
-    assert await unplaced([job, sized("web", 1, 2)]) == {"job": [(1, NO_ROOM)], "web": []}
+    assert await without_node([job, sized("web", 1, 2)]) == {"job": [(1, NO_ROOM)], "web": []}
 
 
 async def test_the_next_run_of_a_scheduled_job_has_the_room_of_the_present_one():
     job = a_job(schedule=NIGHTLY, task_template=needs(4))
 
-    assert await unplaced([job], *running(job, 1)) == {"job": []}
+    assert await without_node([job], *with_tasks(job, 1)) == {"job": []}
 
 
 async def test_a_job_that_has_not_changed_does_not_run_again():
     job = a_job(task_template=needs(5))
 
-    assert await unplaced([job], job) == {"job": []}
-    assert await unplaced([job]) == {"job": [(1, NO_ROOM)]}
+    assert await without_node([job], job) == {"job": []}
+    assert await without_node([job]) == {"job": [(1, NO_ROOM)]}
 
 
 async def test_a_new_pinned_volume_does_not_delay_the_answer():
@@ -123,7 +123,7 @@ async def test_a_new_pinned_volume_does_not_delay_the_answer():
     db.spec.task_template.placement.pin_volumes = True
     db.spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d")
 
-    assert await unplaced([db], a_cluster(feature_level=FEATURE_LEVEL)) == {"db": [(1, NO_ROOM)]}
+    assert await without_node([db], a_cluster(feature_level=FEATURE_LEVEL)) == {"db": [(1, NO_ROOM)]}
 
 
 async def test_a_network_that_is_yet_to_be_made_needs_its_driver_on_the_node():
@@ -131,7 +131,7 @@ async def test_a_network_that_is_yet_to_be_made_needs_its_driver_on_the_node():
     front = pb.NetworkSpec(name="front", driver_configuration={"name": "weave"})
     node = a_node(description={"engine": {"plugins": [{"type": "Network", "name": "overlay"}]}})
 
-    found = await unplaced([web], node=node, networks=[front])
+    found = await without_node([web], node=node, networks=[front])
 
     assert found == {"web": [(1, "missing plugin")]}
 
@@ -139,7 +139,7 @@ async def test_a_network_that_is_yet_to_be_made_needs_its_driver_on_the_node():
 async def test_a_global_service_that_no_node_would_run_says_why():
     nowhere = a_global_service("nowhere", task_template={"placement": {"constraints": ["node.hostname==b"]}})
 
-    assert await unplaced([nowhere, a_global_service(), a_service("off", 0)]) == {
+    assert await without_node([nowhere, a_global_service(), a_service("off", 0)]) == {
         "nowhere": [(0, "scheduling constraints not satisfied")],
         "agent": [],
         "off": [],
@@ -150,11 +150,11 @@ async def test_a_global_service_that_keeps_its_task_on_a_paused_node_lacks_nothi
     agent = a_global_service()
     paused = a_node(id="a", availability=pb.NODE_AVAILABILITY_PAUSE)
 
-    assert await unplaced([agent], agent, a_task(agent, 0, node_id="a"), node=paused) == {"agent": []}
+    assert await without_node([agent], agent, a_task(agent, 0, node_id="a"), node=paused) == {"agent": []}
 
 
 async def test_a_service_with_more_than_ten_thousand_new_tasks_gets_no_answer():
-    assert await unplaced([sized("huge", 10_001, 0), sized("web", 1, 0)]) == {"web": []}
+    assert await without_node([sized("huge", 10_001, 0), sized("web", 1, 0)]) == {"web": []}
 
 
 @pytest.mark.parametrize(("replicas", "answered"), [(4, ["web", "api"]), (5, ["web"]), (6, ["api"])])
@@ -163,7 +163,9 @@ async def test_new_and_replaced_tasks_of_all_services_count_towards_the_limit(
 ):
     monkeypatch.setattr("swarmlet.manager.scheduler.trial.TASKS_MAX", 5)
 
-    found = await unplaced([sized("web", replicas, 0), sized("api", 1, 0)], *running(sized("web", 3, 1), 3))
+    found = await without_node(
+        [sized("web", replicas, 0), sized("api", 1, 0)], *with_tasks(sized("web", 3, 1), 3)
+    )
 
     assert list(found) == answered
 
@@ -199,7 +201,7 @@ def test_a_successor_waits_only_for_a_task_that_has_a_node(state, order, desired
 
 
 def test_a_task_ends_once_its_successor_has_a_node():
-    web, old = running(a_service(), 1)
+    web, old = with_tasks(a_service(), 1)
     trial = a_trial(NODE, web, old)
     new_id = trial.replace_task(web, old, START_FIRST)
 

@@ -6,7 +6,8 @@ from swarmlet.api import pb
 from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.rules.project_files import FOLDER_LABEL
-from tests.unit.manager.single_plan import (
+from tests.unit.manager.plans.parameters import cases
+from tests.unit.manager.plans.slot_state import (
     DIRECTORY,
     GLOBAL,
     NONE_UNAVAILABLE,
@@ -15,20 +16,27 @@ from tests.unit.manager.single_plan import (
     SLOT_HOSTNAME,
     START_FIRST,
     UPDATING,
-    State,
-    at,
-    cases,
+    SlotState,
     container,
-    device,
-    directory,
-    monitor,
     outdated,
     replicas,
     task,
     template,
     update_config,
-    volume,
+    with_directory,
+    with_volume,
 )
+from tests.unit.manager.plans.times import at
+from tests.unit.manager.rollouts import SECOND
+
+
+def with_device(path="/dev/ttyUSB0"):
+    return container(privileges={"devices": [{"path_on_host": path}]})
+
+
+def monitor(seconds):
+    return update_config(monitor_ns=seconds * SECOND)
+
 
 ERROR = {"status": {"err": "no room"}}
 UNALLOCATED_PORT = {"spec": {"endpoint_spec": {"ports": [{"target_port": 80, "published_port": 8080}]}}}
@@ -56,7 +64,7 @@ def successor(state="ready", slot=1, **fields):
     },
 )
 def test_both_tasks_run_for_the_monitor_time_but_for_two_to_ten_seconds(settings, seconds, expected):
-    assert State(settings, [outdated("old"), running_for(seconds)]).plan_slots() == expected
+    assert SlotState(settings, [outdated("old"), running_for(seconds)]).plan_slots() == expected
 
 
 @cases(
@@ -77,7 +85,7 @@ def test_both_tasks_run_for_the_monitor_time_but_for_two_to_ten_seconds(settings
     },
 )
 def test_the_old_task_serves_until_the_new_one_needs_its_place(settings, new, expected):
-    assert State(settings, [outdated("old1", updated_at=at(0)), new]).plan_slots() == expected
+    assert SlotState(settings, [outdated("old1", updated_at=at(0)), new]).plan_slots() == expected
 
 
 @cases(
@@ -102,7 +110,7 @@ def test_the_old_task_serves_until_the_new_one_needs_its_place(settings, new, ex
     },
 )
 def test_a_task_serves_on_a_drained_node_for_two_minutes_while_its_successor_may_come_to_run(new, expected):
-    assert State([START_FIRST, UPDATING], [outdated("old", on="drained"), new]).plan_slots() == expected
+    assert SlotState([START_FIRST, UPDATING], [outdated("old", on="drained"), new]).plan_slots() == expected
 
 
 @cases(
@@ -119,7 +127,7 @@ def test_a_leaving_task_serves_beside_one_of_its_revision_unless_an_update_repla
 ):
     tasks = [make("old", on="drained"), make("new", "starting", created_at=at(0), **fields)]
 
-    assert State(settings, tasks).plan_slots() == expected
+    assert SlotState(settings, tasks).plan_slots() == expected
 
 
 @cases(
@@ -131,7 +139,7 @@ def test_a_leaving_task_serves_beside_one_of_its_revision_unless_an_update_repla
     },
 )
 def test_a_task_that_neither_serves_nor_takes_over_is_stopped(tasks, expected):
-    assert State([], tasks).plan_slots() == expected
+    assert SlotState([], tasks).plan_slots() == expected
 
 
 @cases(
@@ -146,23 +154,23 @@ def test_a_task_that_neither_serves_nor_takes_over_is_stopped(tasks, expected):
     },
 )
 def test_a_move_is_given_up_rather_than_cause_a_gap(settings, old_state, new, expected):
-    assert State(settings, [task("old", old_state), new]).plan_slots() == expected
+    assert SlotState(settings, [task("old", old_state), new]).plan_slots() == expected
 
 
 @cases(
     ("old_node", "new", "expected"),
     {
-        "starting": ("n1", task("new", "starting"), "stop new"),
-        "failed": ("n1", task("new", "failed"), "stop new"),
-        "has to leave": ("n1", running_for(2, on="drained"), "stop new"),
-        "running": ("n1", running_for(2), "stop old"),
-        "completed for good": ("n1", task("new", "complete"), "stop old, stop new"),
+        "starting": ("a", task("new", "starting"), "stop new"),
+        "failed": ("a", task("new", "failed"), "stop new"),
+        "has to leave": ("a", running_for(2, on="drained"), "stop new"),
+        "running": ("a", running_for(2), "stop old"),
+        "completed for good": ("a", task("new", "complete"), "stop old, stop new"),
         "the old one has to leave": ("drained", task("new", "starting", created_at=at(0)), "wait 120s"),
         "the old one is lost": ("down", task("new", "starting"), "stop old"),
     },
 )
 def test_a_paused_update_keeps_a_task_that_serves_unless_the_new_one_has_taken_over(old_node, new, expected):
-    assert State([PAUSED, ON_FAILURE], [outdated("old", on=old_node), new]).plan_slots() == expected
+    assert SlotState([PAUSED, ON_FAILURE], [outdated("old", on=old_node), new]).plan_slots() == expected
 
 
 @cases(
@@ -185,7 +193,7 @@ def test_a_paused_update_keeps_a_task_that_serves_unless_the_new_one_has_taken_o
 def test_no_more_slots_are_between_two_tasks_than_the_parallelism(parallelism, others, stopped):
     pairs = [each for n in (1, 2, 3) for each in (outdated(f"old{n}", slot=n), successor(slot=n))]
 
-    changes = State([update_config(parallelism=parallelism)], [*pairs, *others]).plan_slots()
+    changes = SlotState([update_config(parallelism=parallelism)], [*pairs, *others]).plan_slots()
 
     assert changes.count("stop old") == stopped
 
@@ -198,11 +206,11 @@ def test_a_slot_that_waits_for_its_budget_leaves_its_turn_to_another():
         successor(slot=2),
     ]
 
-    assert State([NONE_UNAVAILABLE], tasks).plan_slots() == "stop old2, wait 70s"
+    assert SlotState([NONE_UNAVAILABLE], tasks).plan_slots() == "stop old2, wait 70s"
 
 
 LEAVING = task("leaving", on="drained")
-MISPLACED = template(placement={"constraints": ["node.hostname==n2"]})
+MISPLACED = template(placement={"constraints": ["node.hostname==b"]})
 
 
 @cases(
@@ -213,9 +221,13 @@ MISPLACED = template(placement={"constraints": ["node.hostname==n2"]})
         "one of two": ([replicas(2)], [LEAVING], True),
         "one of three": ([replicas(3)], [LEAVING], True),
         "directory": ([replicas(2), DIRECTORY], [LEAVING], False),
-        "device": ([replicas(2), template(**device())], [LEAVING], False),
+        "device": ([replicas(2), template(**with_device())], [LEAVING], False),
         "name": ([replicas(2), SLOT_HOSTNAME], [LEAVING], False),
-        "project folder": ([replicas(2), template(**volume(labels={FOLDER_LABEL: "site"}))], [LEAVING], True),
+        "project folder": (
+            [replicas(2), template(**with_volume(labels={FOLDER_LABEL: "site"}))],
+            [LEAVING],
+            True,
+        ),
         "misplaced": ([replicas(2), MISPLACED], [task("leaving")], False),
         "removed node": ([replicas(2)], [task("leaving", on="removed")], False),
         "start first": ([START_FIRST], [LEAVING], True),
@@ -228,7 +240,7 @@ MISPLACED = template(placement={"constraints": ["node.hostname==n2"]})
     },
 )
 def test_a_leaving_task_runs_beside_its_successor_only_if_that_does_no_harm(settings, tasks, is_joined):
-    state = State(settings, tasks)
+    state = SlotState(settings, tasks)
     leaving = state["leaving"]
 
     assert may_be_joined(state.context, leaving, state.slot(leaving.slot)) is is_joined
@@ -244,28 +256,30 @@ READ_ONLY_SHARE = container(
 @cases(
     ("one", "other", "on_one_node", "on_two_nodes"),
     {
-        "local volume": (volume(), volume(), True, False),
-        "two local volumes": (volume(), volume("logs"), False, False),
-        "nfs": (volume(**NFS), volume(**NFS), True, True),
-        "plugin": (volume(**PLUGIN), volume(**PLUGIN), True, True),
-        "two shares": (volume(**PLUGIN), volume("logs", **PLUGIN), False, False),
+        "local volume": (with_volume(), with_volume(), True, False),
+        "two local volumes": (with_volume(), with_volume("logs"), False, False),
+        "nfs": (with_volume(**NFS), with_volume(**NFS), True, True),
+        "plugin": (with_volume(**PLUGIN), with_volume(**PLUGIN), True, True),
+        "two shares": (with_volume(**PLUGIN), with_volume("logs", **PLUGIN), False, False),
         "share that is only read": (READ_ONLY_SHARE, READ_ONLY_SHARE, False, False),
-        "device": (device(), device(), True, False),
-        "two devices": (device(), device("/dev/ttyUSB1"), False, False),
-        "directory": (directory(), directory(), False, False),
+        "device": (with_device(), with_device(), True, False),
+        "two devices": (with_device(), with_device("/dev/ttyUSB1"), False, False),
+        "directory": (with_directory(), with_directory(), False, False),
     },
 )
 def test_tasks_exclude_each_other_where_they_write_to_one_volume_or_use_one_device(
     one, other, on_one_node, on_two_nodes
 ):
     found = [
-        exclude_each_other(task("one", on="n2", spec=one), task("other", on=node, spec=other))
-        for node in ("n1", "n2", "n3")
+        exclude_each_other(task("one", on="b", spec=one), task("other", on=node, spec=other))
+        for node in ("a", "b", "n3")
     ]
 
     assert found == [on_two_nodes, on_one_node, on_two_nodes]
 
 
-@pytest.mark.parametrize(("spec", "expected"), [(volume(), True), (device(), True), (directory(), False)])
+@pytest.mark.parametrize(
+    ("spec", "expected"), [(with_volume(), True), (with_device(), True), (with_directory(), False)]
+)
 def test_volumes_and_devices_are_exclusive_resources(spec, expected):
     assert is_exclusive(task("one", spec=spec)) is expected

@@ -1,14 +1,10 @@
-"""A service and its tasks in an exact state, and what a single plan changes in it.
+"""The service "web" with the tasks of its slots, and what one plan of the slots changes.
 
-No other controller runs and no time passes, so a test can give a boundary to the second. Tasks are named by
-their ids, and listed from the oldest to the newest. A setting is a dict with fields of the service.
+Tasks are named by their ids, and listed from the oldest to the newest. A setting is a dict with fields of
+the service.
 """
 
-from copy import deepcopy
-from datetime import timedelta
-
-import pytest
-from google.protobuf.timestamp_pb2 import Timestamp
+from __future__ import annotations
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
@@ -17,10 +13,12 @@ from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.slot import plan_slot
 from swarmlet.manager.reconcile import ReconcilePlan
-from swarmlet.rules.volumes import VolumeKey
-from tests.builders import NOW, a_cluster, a_node, a_service, a_task, make_store
-from tests.unit.manager.harness import now_or_never
-from tests.unit.manager.rollouts import SECOND
+from tests.builders import NOW, a_cluster, a_service, a_task, make_store
+from tests.unit.manager.plans.nodes import NODES
+from tests.unit.manager.plans.state import State
+from tests.unit.manager.plans.times import at
+from tests.unit.manager.plans.variants import merged
+from tests.unit.manager.plans.volumes import path, volume
 
 _VERBS = {
     pb.TASK_STATE_RUNNING: "run",
@@ -30,17 +28,7 @@ _VERBS = {
 }
 
 
-def cases(names, table):
-    """Parametrizes a test with rows by their ids."""
-    return pytest.mark.parametrize(names, table.values(), ids=table)
-
-
-def at(seconds):
-    """The time that many seconds from now."""
-    return Timestamp(seconds=int(NOW.timestamp()) + seconds)
-
-
-def task(name, state="running", desired="running", on="n1", **fields):
+def task(name, state="running", desired="running", on="a", **fields):
     """A task of slot 1 and of the present revision, unless `fields` say otherwise."""
     made = pb.Task(id=name, node_id=on, desired_state=f"TASK_STATE_{desired.upper()}", **fields)
     made.status.state = pb.TaskState.Value(f"TASK_STATE_{state.upper()}")
@@ -63,10 +51,6 @@ def update_config(**fields):
     return {"spec": {"update_config": fields}}
 
 
-def monitor(seconds):
-    return update_config(monitor_ns=seconds * SECOND)
-
-
 def update_is(state):
     return {"update_status": {"state": f"UPDATE_STATE_{state.upper()}"}}
 
@@ -75,28 +59,16 @@ def replicas(count):
     return {"spec": {"mode": {"replicated": {"replicas": count}}}}
 
 
-def volume(source="data", **options):
-    return container(
-        mounts=[{"type": pb.MOUNT_TYPE_VOLUME, "source": source, "target": "/d", "volume_options": options}]
-    )
+def with_volume(source="data", **options):
+    return container(mounts=[volume(source, "/d", volume_options=options)])
 
 
-def directory(source="/srv/data"):
-    return container(mounts=[{"type": pb.MOUNT_TYPE_BIND, "source": source, "target": "/d"}])
+def with_directory(source="/srv/data"):
+    return container(mounts=[path(source, "/d")])
 
 
-def device(path="/dev/ttyUSB0"):
-    return container(privileges={"devices": [{"path_on_host": path}]})
-
-
-def a_claim(node_id, **fields):
-    spec = {"name": "data", "node_id": node_id}
-    return pb.VolumeClaim(id=VolumeKey("data").claim_id, spec=spec, has_data=True, **fields)
-
-
-VOLUME = template(**volume())
-SHARE = template(**volume(driver_config={"name": "netshare"}))
-DIRECTORY = template(**directory())
+VOLUME = template(**with_volume())
+DIRECTORY = template(**with_directory())
 SLOT_HOSTNAME = template(**container(hostname="web-{{.Task.Slot}}"))
 ON_FAILURE = template(restart_policy={"condition": pb.RESTART_CONDITION_ON_FAILURE})
 NO_RESTART = template(restart_policy={"condition": pb.RESTART_CONDITION_NONE})
@@ -110,7 +82,7 @@ JOB = {
     "spec": {"mode": {"replicated_job": {"total_completions": 1}}},
     "job_status": {"job_iteration": {"index": 3}, "last_execution": at(-60)},
 }
-HELD_BACK = {"gate": {"spec_version": {"index": 6}, "stage": pb.ROLLOUT_STAGE_CANARY}}
+AT_CANARIES = {"gate": {"spec_version": {"index": 6}, "stage": pb.ROLLOUT_STAGE_CANARY}}
 STABLE = {"gate": {"stable": {"spec": container(image="image:0"), "spec_version": {"index": 2}}}}
 
 
@@ -122,22 +94,14 @@ def service_with(*settings):
     return service
 
 
-class State:
-    """The nodes are "n1", "n2", "drained", and "down" since 10 s. Any other has been removed."""
+class SlotState(State):
+    """The nodes are "a", "b", "drained", and "down" since 10 s. Any other has been removed."""
 
     def __init__(self, settings, tasks):
-        self._store = make_store(
-            a_cluster(feature_level=FEATURE_LEVEL),
-            a_node("n1", id="n1"),
-            a_node("n2", id="n2"),
-            a_node("drained", id="drained", availability=pb.NODE_AVAILABILITY_DRAIN),
-            a_node("down", id="down", state=pb.NODE_STATE_DOWN, status={"down_since": at(-10)}),
-            service_with(*settings),
-            now=lambda: NOW - timedelta(hours=1),
-        )
-        self.view = self._store.view
+        down = merged(NODES["down"], status={"down_since": at(-10)})
+        objects = (NODES["a"], NODES["b"], NODES["drained"], down, service_with(*settings))
+        super().__init__(make_store(a_cluster(feature_level=FEATURE_LEVEL), *objects, now=lambda: at(-3600)))
         self.context = PlanContext(self.view, self.view.services.get("web"), NOW)
-        self.created = []
         for each in tasks:
             self.add(each)
 
@@ -145,7 +109,7 @@ class State:
         return self.view.tasks.get(name)
 
     def add(self, given):
-        """Stores a task with its own times, which a commit would overwrite."""
+        """Stores a `task` as the newest of the service."""
         service = self.context.service
         created_at = at(len(self.view.tasks) - 1000)
         slot = 0 if is_global(service.spec.mode) else 1
@@ -154,13 +118,11 @@ class State:
         if given.HasField("spec"):
             whole.ClearField("spec")
         whole.MergeFrom(given)
-        self.view.tasks.put(whole)
+        self.put(whole)
 
     def change(self, table, name, **fields):
         """Merges fields into a stored object; what was read before stays as it was."""
-        value = deepcopy(table.get(name))
-        value.MergeFrom(type(value)(**fields))
-        table.put(value)
+        table.put(merged(table.get(name), **fields))
 
     def slot(self, number):
         tasks = self.view.tasks.find("service", "web")
@@ -172,15 +134,14 @@ class State:
         count_takeovers(self.context, slots)
         for slot in slots:
             plan_slot(self.context, slot, plan)
-        return self.commit(*plan.edits, requeue=plan.requeue)
+        return self.changes_by(*plan.edits, requeue=plan.requeue)
 
-    def commit(self, *edits, requeue=None):
-        """Returns what the edits change, like "create, stop old, wait 5s"."""
-        before = {each.id: each for each in self.view.tasks}
-        now_or_never(self._store.batch(edits))
-        self.created = [each for each in self.view.tasks if each.id not in before]
+    def changes_by(self, *edits, requeue=None):
+        """Commits the edits, and says by id what they change, like "create, stop old, wait 5s"."""
+        self.forget_changes()
+        self.commit(*edits)
         changes = ["create"] * len(self.created)
-        changes += (self._describe(old) for name, old in before.items() if self[name] is not old)
+        changes += (self._describe(old) for name, old in self._before.items() if self[name] is not old)
         wait = [] if requeue is None else [f"wait {(requeue - NOW).total_seconds():g}s"]
         return ", ".join(changes + wait)
 

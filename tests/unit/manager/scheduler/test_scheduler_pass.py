@@ -9,24 +9,10 @@ from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.store.watch import ObjectChange
 from tests.builders import GIB, NOW, a_cluster, a_network, a_task
 from tests.unit.manager.harness import now_or_never
-from tests.unit.manager.scheduler.states import (
-    DOWN,
-    DRAINED,
-    PREPARED,
-    STOPPED,
-    claim,
-    ended,
-    folder,
-    host,
-    in_both_orders,
-    moving,
-    path,
-    pinned,
-    running,
-    state,
-    using,
-    volume,
-)
+from tests.unit.manager.plans.nodes import DOWN, DRAINED, host
+from tests.unit.manager.plans.parameters import in_both_orders
+from tests.unit.manager.plans.placement import PREPARED, STOPPED, cluster_store, ended, pinned, running, using
+from tests.unit.manager.plans.volumes import claim, folder, moving_claim, path, volume
 from tests.unit.manager.scheduling import a_waiting_task, placing
 
 PLAIN, DB, APART = using(), pinned(volume()), pinned(volume(), max_replicas=1, replicas=2)
@@ -40,7 +26,7 @@ ALL_TAKEN = "no suitable node (each has the volume of another replica)"
 
 def after_pass(*objects, seconds=1, level=7):
     """The tasks that waited, after a pass that runs `seconds` after they were made."""
-    store = state(*objects, level=level)
+    store = cluster_store(*objects, level=level)
     waiting = store.view.tasks.find("state", pb.TASK_STATE_PENDING)
     edits = placing(Scheduler(), store, NOW + timedelta(seconds=seconds))
     now_or_never(store.batch(edits))
@@ -174,7 +160,12 @@ IS_BACK = "waits for n1, which is back, to report on the task before it"
         (pb.NODE_STATE_DOWN, [absent(DB, "removed")], 1, IS_DOWN),
         (pb.NODE_STATE_DOWN, [absent(PLAIN, "n1")], 1, IS_DOWN),
         (pb.NODE_STATE_DOWN, [claim("data", "n2")], 1, "n2"),
-        (pb.NODE_STATE_DOWN, [moving("data", "n1", "n2")], 1, "waits while its volume data is moved to n2"),
+        (
+            pb.NODE_STATE_DOWN,
+            [moving_claim("data", "n1", "n2")],
+            1,
+            "waits while its volume data is moved to n2",
+        ),
     ],
 )
 def test_a_stand_in_waits_for_a_task_with_data_that_may_still_run(node_state, objects, seconds, expected):
@@ -192,7 +183,7 @@ def test_a_stand_in_waits_for_a_task_with_data_that_may_still_run(node_state, ob
         (PLAIN, busy("n3"), [], "n1"),
         (DB, busy("n2"), [], "n1"),
         (using(folder()), busy("n2"), [host("n3", "app")], "n3"),
-        (DB, busy("n2"), [moving("data", "n1", "n2")], "waits while its volume data is moved to n2"),
+        (DB, busy("n2"), [moving_claim("data", "n1", "n2")], "waits while its volume data is moved to n2"),
         (pinned(path("/nfs/db")), busy("n2"), [], "n1"),
     ],
 )
@@ -218,7 +209,7 @@ def test_a_task_waits_a_second_before_it_makes_a_claim(claims, seconds, expected
 
 
 def test_the_next_pass_is_due_when_a_wait_ends():
-    plan = Scheduler().plan(state(a_waiting_task(DB)).view, KEY, NOW + timedelta(seconds=0.25))
+    plan = Scheduler().plan(cluster_store(a_waiting_task(DB)).view, KEY, NOW + timedelta(seconds=0.25))
 
     list(plan.gradual)
 
@@ -344,7 +335,7 @@ def test_a_waiting_task_names_its_data_and_a_node_that_only_has_to_be_activated(
     [
         ([host("n1"), busy("n2"), claim("data", "n1")], "n2"),
         ([host("n1", **DOWN), claim("data", "n1")], ALL_TAKEN),
-        ([host("n1"), moving("data", "n1", "n2")], ALL_TAKEN),
+        ([host("n1"), moving_claim("data", "n1", "n2")], ALL_TAKEN),
         (
             [host("n1"), host("n2", **DOWN), claim("data", "n1")],
             "no suitable node (1 node not available for new tasks: down)",
@@ -412,7 +403,7 @@ def test_an_outdated_reason_is_replaced(status):
 
 @pytest.mark.parametrize("level", [6, 7])
 def test_a_reason_with_a_cause_is_written_once(level):
-    store = state(claim("data", "n1"), a_waiting_task(DB), level=level)
+    store = cluster_store(claim("data", "n1"), a_waiting_task(DB), level=level)
     edits = placing(Scheduler(), store)
 
     assert [now_or_never(store.batch(edits)) for _ in range(2)] == [1, 0]
@@ -421,7 +412,7 @@ def test_a_reason_with_a_cause_is_written_once(level):
 
 def changes_despite(change, *objects):
     """How many changes a pass commits if `change` comes between its plan and its edits."""
-    store = state(*objects)
+    store = cluster_store(*objects)
     edits = placing(Scheduler(), store, NOW + timedelta(seconds=1))
     assert edits
     now_or_never(store.update(change))
@@ -458,7 +449,7 @@ def test_a_task_is_not_assigned_if_it_was_stopped_or_its_node_has_changed_since_
 
 
 @pytest.mark.parametrize("pin", [True, None])
-@pytest.mark.parametrize("late", [claim("logs", "n1"), claim("logs", "n3"), moving("logs", "n2", "n3")])
+@pytest.mark.parametrize("late", [claim("logs", "n1"), claim("logs", "n3"), moving_claim("logs", "n2", "n3")])
 def test_a_task_is_not_assigned_against_a_claim_that_was_made_since_the_plan(pin, late):
     task = a_waiting_task(using(volume(), volume("logs"), pin_volumes=pin))
 
@@ -467,7 +458,7 @@ def test_a_task_is_not_assigned_against_a_claim_that_was_made_since_the_plan(pin
 
 @pytest.mark.parametrize("claims", [[], [claim("logs", "n2", released=True)], [claim("logs", "n1")]])
 def test_an_assignment_claims_each_volume_for_the_node_and_the_service(claims):
-    store = state(host("n1", "data"), *claims, a_waiting_task(pinned(volume(), volume("logs"))))
+    store = cluster_store(host("n1", "data"), *claims, a_waiting_task(pinned(volume(), volume("logs"))))
 
     now_or_never(store.batch(placing(Scheduler(), store, NOW + timedelta(seconds=1))))
 

@@ -1,33 +1,20 @@
-"""One plan of the service "web", from a state that the test spells out. Times are seconds from now."""
+"""The service "web" in an update, its old and new tasks, and one plan of the rollout."""
 
 from __future__ import annotations
 
-from datetime import timedelta
-
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_terminal, is_to_run
+from swarmlet.api.taskstate import is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.rollout import plan_rollout
-from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.store.tables import slot_key
-from tests.builders import NOW, a_cluster, a_node, a_service, a_task, make_store
-from tests.unit.manager.harness import now_or_never
+from tests.builders import NOW, a_cluster, a_service, a_task, make_store
+from tests.unit.manager.plans.nodes import NODES
+from tests.unit.manager.plans.state import State
+from tests.unit.manager.plans.times import at
+from tests.unit.manager.plans.variants import merged
 
-NODES = (
-    a_node("alpha", id="up"),
-    a_node("beta", id="down", state=pb.NODE_STATE_DOWN),
-    a_node("gamma", id="drained", availability=pb.NODE_AVAILABILITY_DRAIN),
-    a_node("delta", id="unknown", state=pb.NODE_STATE_UNKNOWN),
-    a_node("epsilon", id="disconnected", state=pb.NODE_STATE_DISCONNECTED),
-)
-
-
-def at(seconds):
-    return NOW + timedelta(seconds=seconds)
-
-
-def seconds_of(stamp):
-    return (stamp.ToDatetime(NOW.tzinfo) - NOW).total_seconds()
+_HOSTNAMES = {"a": "alpha", "down": "beta", "drained": "gamma", "unknown": "delta", "disconnected": "epsilon"}
+"""They differ from the ids here, to show that a message names the host."""
 
 
 def web(replicas=1, state=pb.UPDATE_STATE_UPDATING, *, began=-100, gate=None, **spec):
@@ -43,7 +30,7 @@ def web(replicas=1, state=pb.UPDATE_STATE_UPDATING, *, began=-100, gate=None, **
     return service
 
 
-def new(slot=1, state=pb.TASK_STATE_RUNNING, *, node="up", created=-500, ran=None, ended=None, **fields):
+def new(slot=1, state=pb.TASK_STATE_RUNNING, *, node="a", created=-500, ran=None, ended=None, **fields):
     """Returns a task of image:2. One that has ended, or `is_stopped`, is no longer desired."""
     is_stopped = fields.pop("is_stopped", is_terminal(state))
     desired = fields.pop("desired", pb.TASK_STATE_SHUTDOWN if is_stopped else pb.TASK_STATE_RUNNING)
@@ -71,20 +58,18 @@ def unplaced(make, slot=1, **fields):
     return make(slot, pb.TASK_STATE_PENDING, node="", err="no suitable node", **fields)
 
 
-class State:
-    """A store with the service, `NODES` and further objects, which keep the times that they were given."""
+class RolloutState(State):
+    """The service, the nodes of `_HOSTNAMES` and further objects, which keep their given times."""
 
     def __init__(self, service, *objects, **cluster):
-        objects = {each.id: each for each in (*NODES, service, *objects)}.values()
-        self.store = make_store(a_cluster(**cluster), *objects)
-        self.view = self.store.view
+        named = (merged(NODES[id], description={"hostname": name}) for id, name in _HOSTNAMES.items())
+        objects = {each.id: each for each in (*named, service, *objects)}.values()
+        super().__init__(make_store(a_cluster(**cluster), *objects))
         for given in objects:
             stored = self.view.table_of(type(given)).get(given.id)
             for field in filter(given.HasField, ("created_at", "updated_at")):
                 getattr(stored, field).CopyFrom(getattr(given, field))
-        self._before = {task.id: task for task in self.view.tasks}
         self.context = PlanContext(self.view, self.service, NOW)
-        self.plan = ReconcilePlan()
 
     @property
     def service(self):
@@ -99,44 +84,14 @@ class State:
         keys = sorted({slot_key(task) for task in self.view.tasks.find("service", "web")})
         return [sort_slot(self.context, self.view.tasks.find("slot", key)) for key in keys]
 
-    @property
-    def created(self):
-        tasks = (task for task in self.view.tasks if task.id not in self._before)
-        return sorted(tasks, key=lambda task: task.slot)
-
-    @property
-    def created_slots(self):
-        return [task.slot for task in self.created]
-
-    @property
-    def stopped(self):
-        """The ids of the tasks that were told to stop."""
-        desired = (id for id, task in self._before.items() if is_to_run(task.desired_state))
-        return [id for id in desired if not is_to_run(self.view.tasks.get(id).desired_state)]
-
-    @property
-    def requeue(self):
-        return self.plan.requeue and (self.plan.requeue - NOW).total_seconds()
-
-    def commit(self, *edits):
-        """Commits the edits, or else those of the plan."""
-        now_or_never(self.store.batch(edits or self.plan.edits))
-        return self
-
     def plan_rollout(self):
         list(plan_rollout(self.context, self.slots, self.plan))
         return self
 
-    def is_dropped_after(self, change, *edits):
-        """Whether the edits, or else those of the plan, write nothing once `change` has come first."""
-        assert edits or self.plan.edits
-        index = self.commit(change).store.applied_index
-        return self.commit(*edits).store.applied_index == index
-
 
 def rolled(service, *objects, **cluster):
     """Returns the state after one plan of the rollout."""
-    return State(service, *objects, **cluster).plan_rollout().commit()
+    return RolloutState(service, *objects, **cluster).plan_rollout().commit()
 
 
 def deploy_again(tx):

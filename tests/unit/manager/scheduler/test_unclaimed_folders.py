@@ -6,18 +6,10 @@ from swarmlet.api import pb
 from swarmlet.manager.scheduler.folders import preferred_node, required_node, takes_over_data
 from swarmlet.rules.project_files import FILE_LABEL
 from tests.builders import a_task
-from tests.unit.manager.scheduler.states import (
-    DOWN,
-    DRAINED,
-    ended,
-    folder,
-    host,
-    in_both_orders,
-    running,
-    state,
-    using,
-    volume,
-)
+from tests.unit.manager.plans.nodes import DOWN, DRAINED, host
+from tests.unit.manager.plans.parameters import in_both_orders
+from tests.unit.manager.plans.placement import cluster_store, ended, running, using
+from tests.unit.manager.plans.volumes import folder, volume
 from tests.unit.manager.scheduling import a_waiting_task
 
 WEB, REPLICAS, OTHER = using(folder()), using(folder(), replicas=4), using(folder(), name="other")
@@ -48,7 +40,9 @@ def test_a_single_replica_needs_the_node_with_its_slots_data_or_the_only_data(
 ):
     task = a_waiting_task(service, **fields)
 
-    assert required_node(state(host("n2", "app"), service, *objects, task).view, task, "app") == expected
+    assert (
+        required_node(cluster_store(host("n2", "app"), service, *objects, task).view, task, "app") == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,7 +65,9 @@ def test_a_single_replica_needs_the_node_with_its_slots_data_or_the_only_data(
 )
 def test_a_task_prefers_the_data_then_its_slots_node_then_the_other_users(service, fields, objects, expected):
     task = a_waiting_task(service, **fields)
-    view = state(host("n1"), host("n2"), host("n3"), service, running(OTHER, "n2"), *objects, task).view
+    view = cluster_store(
+        host("n1"), host("n2"), host("n3"), service, running(OTHER, "n2"), *objects, task
+    ).view
 
     assert preferred_node(view, task) == expected
 
@@ -92,7 +88,7 @@ def test_new_replicas_each_prefer_another_unused_node_with_data(slot, tasks, exp
     task = a_waiting_task(REPLICAS, slot)
     nodes = [host(name, "app") for name in ("n3", "n1", "n2")]
 
-    assert preferred_node(state(*nodes, REPLICAS, *tasks, task).view, task) == expected
+    assert preferred_node(cluster_store(*nodes, REPLICAS, *tasks, task).view, task) == expected
 
 
 @pytest.mark.parametrize(
@@ -100,7 +96,7 @@ def test_new_replicas_each_prefer_another_unused_node_with_data(slot, tasks, exp
     [(WEB, True), (REPLICAS, False), (using(folder(read_only=True)), False), (using(volume("app")), False)],
 )
 def test_only_a_single_replica_that_writes_to_a_folder_takes_over_its_data(service, expected):
-    view = state(host("n1", "app"), service).view
+    view = cluster_store(host("n1", "app"), service).view
 
     assert takes_over_data(view, a_waiting_task(service), running(service, "n1"), "n1") is expected
 
@@ -111,7 +107,7 @@ def test_nothing_is_taken_over_unless_the_predecessor_and_the_data_are_both_on_t
     here, there, has_data_here
 ):
     data_on, old_on = (here, there) if has_data_here else (there, here)
-    view = state(host(data_on, "app"), WEB).view
+    view = cluster_store(host(data_on, "app"), WEB).view
 
     assert not takes_over_data(view, a_waiting_task(WEB), running(WEB, old_on), here)
 
@@ -132,4 +128,4 @@ def test_nothing_is_taken_over_unless_the_predecessor_and_the_data_are_both_on_t
 def test_a_new_volume_takes_over_the_files_that_the_old_task_had_for_itself(old, mounts, expected):
     task = a_waiting_task(using(*mounts))
 
-    assert takes_over_data(state().view, task, running(old, "n1"), "n1") is expected
+    assert takes_over_data(cluster_store().view, task, running(old, "n1"), "n1") is expected

@@ -1,0 +1,51 @@
+"""What wakes any controller, and what one plan of it does to a store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.manager.reconcile import Controller, Edit, Key, ReconcilePlan
+from swarmlet.store.store import Store
+from swarmlet.store.tables import StoredObject
+from swarmlet.store.watch import ObjectChange
+from tests.builders import NOW
+from tests.unit.manager.harness import now_or_never
+from tests.unit.manager.plans.state import State
+from tests.unit.manager.plans.variants import merged
+
+
+def woken(controller: Controller, old: StoredObject | None, new: StoredObject | None) -> list[Key]:
+    """The keys that the controller plans after this change."""
+    kind = pb.CHANGE_KIND_UPDATE if old and new else pb.CHANGE_KIND_CREATE if new else pb.CHANGE_KIND_DELETE
+    return list(controller.keys(ObjectChange(kind, 2, old, new)))
+
+
+def planned(controller: Controller, store: Store, key: Key, now: datetime = NOW) -> ReconcilePlan:
+    """The finished plan, with all of its edits in `edits`."""
+    plan = controller.plan(store.view, key, now)
+    plan.edits[:0] = [edit for edit in plan.gradual if edit is not None]
+    return plan
+
+
+def effects_of(controller: Controller, store: Store, key: Key, now: datetime = NOW) -> list[str]:
+    return effects_of_edits(store, planned(controller, store, key, now).edits)
+
+
+def effects_of_edits(store: Store, edits: Iterable[Edit]) -> list[str]:
+    """Commits the edits, and returns `State.effects`."""
+    return State(store).commit(*edits).effects
+
+
+def meanwhile(store: Store, value: StoredObject, fields: dict[str, Any] | None) -> None:
+    """Merges fields into a stored object, or deletes it for None, as another writer would."""
+
+    def change(tx: Any) -> None:
+        if fields is None:
+            tx.delete(type(value), value.id)
+        else:
+            tx.update(merged(tx.get(type(value), value.id), **fields))
+
+    now_or_never(store.update(change))
