@@ -49,7 +49,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--files", nargs="+", help="take mutants only from these of the source files")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--size", type=int, default=100, help="how many mutants the sample has")
-    parser.add_argument("--seconds", type=float, default=30, help="processor time for one mutant's tests")
+    parser.add_argument("--seconds", type=float, default=15, help="processor time for one mutant's tests")
     parser.add_argument("--tests", nargs="+", help="run these tests on each mutant, whichever lines they run")
     parser.add_argument("--jobs", type=int, default=(os.cpu_count() or 1) + 1)
     return parser
