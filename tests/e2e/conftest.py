@@ -129,6 +129,14 @@ class Commands:
         """All nodes as this manager sees them, which after a failure may learn later of a new leader."""
         return ControlStub(self.channel(manager)).ListNodes(pb.ListNodesRequest()).nodes
 
+    def errors(self, service: str) -> str:
+        """The errors of the service's ended tasks. For others, that column says what they wait for."""
+        ended = ("Failed", "Rejected", "Shutdown", "Complete")
+        tasks = self.tasks(service, running=False)
+        return "\n".join(
+            row["Error"] for row in tasks if row["Error"] and row["CurrentState"].startswith(ended)
+        )
+
     def tasks(self, service: str, *, running: bool = True) -> list[dict[str, Any]]:
         """The service's tasks as `service ps` shows them; with `running` those that do and should."""
         rows = self.rows("service", "ps", "--no-trunc", service)

@@ -98,7 +98,7 @@ def test_a_command_that_cannot_start_shows_its_password_in_no_error_event_or_pos
     lab.swarmlet("service", "create", "--no-resolve-image", "--name=typo", "good:1", "sleep", "3600")
     lab.swarmlet("swarm", "update", "--notify", url)
     try:
-        entrypoint = "--entrypoint='redis-server --requirepass hunter2'"
+        entrypoint = "--entrypoint='redis-server --requirepass swordfish'"
         refusal = lab.swarmlet(
             "service", "update", entrypoint, "--update-failure-action=rollback", "typo", fails=True
         )
@@ -108,7 +108,7 @@ def test_a_command_that_cannot_start_shows_its_password_in_no_error_event_or_pos
 
     events = lab.swarmlet("system", "events", "--since", "1h", "--until", "0s")
     for text in (refusal, events, json.dumps(posted), lab.swarmlet("service", "ps", "--no-trunc", "typo")):
-        assert "redis-server ********" in text and "hunter2" not in text
+        assert "redis-server ********" in text and "swordfish" not in text
 
 
 @pytest.mark.slow

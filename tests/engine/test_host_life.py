@@ -51,10 +51,6 @@ def running(lab: Commands, service: str) -> set[str]:
     return {each["Id"] for each in found}
 
 
-def errors(lab: Commands, service: str) -> str:
-    return "\n".join(task["Error"] for task in lab.tasks(service, running=False))
-
-
 def until_ready(lab: Commands, service: str, *, instead_of: set[str] = frozenset()) -> set[str]:
     """The service's containers, once they handle signals."""
 
@@ -106,7 +102,7 @@ def test_tasks_that_the_engine_or_the_host_ended_come_back_without_using_up_atte
         lab.lab("start", NODE)
         for name, before in containers.items():
             containers[name] = until_ready(lab, name, instead_of=before)
-            assert reason in errors(lab, name)
+            assert reason in lab.errors(name)
 
     stop_engine(lab)
     come_back("its engine")
@@ -144,8 +140,8 @@ def test_a_task_says_that_it_ran_out_of_memory_or_what_its_health_check_said(lab
     lab.create("sick", *once, *check, *IDLE)
 
     # With or without "probably": the engine does not always notice.
-    assert "because it ran out of memory" in lab.until(lambda: errors(lab, "fat"), "an error")
-    assert "task: unhealthy: no route to database" in lab.until(lambda: errors(lab, "sick"), "an error")
+    assert "because it ran out of memory" in lab.until(lambda: lab.errors("fat"), "an error")
+    assert "task: unhealthy: no route to database" in lab.until(lambda: lab.errors("sick"), "an error")
 
 
 def test_logs_go_on_after_a_prune_and_scaling_to_zero_waits(lab: Commands) -> None:

@@ -183,7 +183,7 @@ def test_a_network_that_clashes_says_with_what_and_leaves_the_others_alone(site)
 
     site.serve("rejected", WORKER, "--detach", "--network", "clashing", "--restart-condition", "none")
 
-    error = site.until(lambda: site.commands.tasks("rejected", running=False)[0]["Error"], "the rejection")
+    error = site.until(lambda: site.commands.errors("rejected"), "the rejection")
     assert "overlaps the engine's network local (10.0.1.0/24)" in error
     assert site.twins(WORKER)["other"]["Id"] == before["Id"]
     site.swarmlet("service", "rm", "rejected")
