@@ -58,7 +58,7 @@ class Tunnelled(OverlayLab):
     def script(self, node, text):
         return self.on(node, "sh", "-ec", text)
 
-    def open_tunnel(self, node):
+    def open_tunnel(self, node, state="up"):
         peers = [
             f"peer {self.keys[other][1]} allowed-ips {TUNNEL[other]}/32 persistent-keepalive 5"
             + ("" if other == BEHIND_NAT else f" endpoint {self.address(other)}:{WIREGUARD_PORT}")
@@ -70,7 +70,7 @@ class Tunnelled(OverlayLab):
             f"""wireguard-go wg0 >/dev/null 2>&1
             echo {self.keys[node][0]} >/run/wg0.key
             wg set wg0 listen-port {WIREGUARD_PORT} private-key /run/wg0.key {" ".join(peers)}
-            ip address add {TUNNEL[node]}/24 dev wg0; ip link set wg0 up""",
+            ip address add {TUNNEL[node]}/24 dev wg0; ip link set wg0 {state}""",
         )
 
     def inside(self, node, command):
@@ -204,13 +204,16 @@ def test_overlay_service_address_and_mesh_work_with_full_size_packets_inside_the
 def test_nothing_leaves_beside_a_tunnel_that_is_gone_and_all_works_when_it_is_back(site):
     task = site.container("web", WORKER)
     gone = "the data path interface wg0 does not exist"
+    down = "the data path interface wg0 is down"
 
     with captured(site, WORKER) as ports:
         site.script(WORKER, "ip link delete wg0")
         site.restart_daemon(WORKER)
         assert gone in site.swarmlet("system", "info", node=WORKER, errors=True)
         site.until(lambda: any(gone in each["text"] for each in site.problems("front")), "the diagnosis")
-        site.open_tunnel(WORKER)
+        site.open_tunnel(WORKER, "down")
+        site.until(lambda: any(down in each["text"] for each in site.problems("front")), "the next diagnosis")
+        site.script(WORKER, "ip link set wg0 up")
         site.until(lambda: not site.problems(), "no problem is left")
 
     assert ports[VXLAN_PORT] == 0

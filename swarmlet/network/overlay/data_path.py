@@ -56,10 +56,11 @@ class DataPath:
         """The source address of VXLAN packets; None for an address that was never here, such as a router's.
 
         While the host lacks it, the kernel drops the packets. Without it they would take the default route.
+        So would those from an interface that has its address but is down, as a tunnel is while it starts.
         """
         if self._seen is None and self._given is not None:
             return None
-        return self.address or NO_ADDRESS
+        return NO_ADDRESS if self.error or self.address is None else self.address
 
     @property
     def mtu(self) -> int:
