@@ -40,7 +40,11 @@ def imported_by(*directories):
 def test_every_imported_package_is_declared():
     providers = packages_distributions()
 
-    for directories, declared in ((["swarmlet"], RUNNING), (["tests", "benchmarks", "tools"], DEVELOPING)):
+    for directories, declared in (
+        (["swarmlet"], RUNNING),
+        (["tests", "benchmarks"], DEVELOPING),
+        (["tools"], [*DEVELOPING, *map(Requirement, PROJECT["optional-dependencies"]["mutation"])]),
+    ):
         names = {"swarmlet", *(canonicalize_name(each.name) for each in declared)}
         foreign = set(imported_by(*directories)) & providers.keys() - {"tests", "benchmarks", "tools"}
         assert {
