@@ -193,6 +193,17 @@ def test_an_election_that_became_due_during_a_sync_begins_at_its_end(follower):
     assert len(follower.take("request_vote")) == 1
 
 
+def test_messages_from_the_end_of_a_sync_do_not_wait_for_the_next_one(follower):
+    follower.sync_seconds = 2.0
+    follower.hear_leader("n1", NOOP)
+    follower.hear("n3", term=7, request_vote=pb.RequestVote(last_log_index=9, last_log_term=6))
+
+    follower.wait(2.0)
+
+    assert follower.files.journal.dirty
+    assert [request.pre_vote for request in follower.take("request_vote")] == [True]
+
+
 def test_256_waiting_messages_stop_the_reading_until_the_next_round(follower):
     follower.sync_seconds = 0.125
     follower.hear_leader("n1", NOOP)
