@@ -109,27 +109,53 @@ def _plugins(task: pb.Task) -> Check | None:
     return check if needed else None
 
 
-def _network_configuration(task: pb.Task) -> Check | None:
-    """Checks that the node has the task's config-only networks, and a version that can run the task."""
-    on = [each.network for each in task.networks_attachments]
-    templates = sorted({network.spec.config_from.network for network in on} - {""})
-    level = max((network.node_feature_level for network in on), default=0)
-    level = max(level, PROJECT_FILES_LEVEL if has_project_files(task.spec.container_spec) else 0)
-    level = max(level, NETWORK_OPTIONS_LEVEL if templates else 0)
-    has_folders = any(map(is_folder, task.spec.container_spec.mounts))
-    level = max(level, PROJECT_FOLDERS_LEVEL if has_folders else 0)
-    level = max(level, SAVED_FILES_LEVEL if has_folders and saved_files(task.spec.container_spec) else 0)
+def _version(task: pb.Task) -> Check | None:
+    """Checks that the node's agent knows the features that the task needs.
+
+    An older one would start it without them.
+    """
+    container = task.spec.container_spec
+    levels = {}
+    if task.one_off == pb.ONE_OFF_RUN:
+        levels["service run"] = DEPLOYMENTS_LEVEL
+    if has_secret_variables(container):
+        levels["secrets as variables"] = SECRET_VARIABLES_LEVEL
+    if has_project_files(container):
+        levels["files of a project"] = PROJECT_FILES_LEVEL
+    if any(map(is_folder, container.mounts)):
+        levels["project folders"] = PROJECT_FOLDERS_LEVEL
+        if saved_files(container):
+            levels["writable files of a project"] = SAVED_FILES_LEVEL
+    for network in (each.network for each in task.networks_attachments):
+        level = NETWORK_OPTIONS_LEVEL if network.spec.config_from.network else 0
+        if level := max(level, network.node_feature_level):
+            levels[f'network "{network.spec.name}"'] = level
 
     def check(account: NodeInfo) -> Collection[str]:
-        description = account.node.description
-        if description.feature_level < level:
-            return ["a newer version of Swarmlet"]
-        if has_folders and not description.volumes.keeps_folders:
-            return ["a Docker Engine and a daemon that is root, for a writable folder"]
-        known = description.engine.config_networks
+        return [name for name, level in levels.items() if account.node.description.feature_level < level]
+
+    return check if levels else None
+
+
+def _folders(task: pb.Task) -> Check | None:
+    """Checks that the node can keep what the task writes to a project's folders."""
+
+    def check(account: NodeInfo) -> Collection[str]:
+        is_able = account.node.description.volumes.keeps_folders
+        return () if is_able else ["they need a Docker Engine and a daemon that is root"]
+
+    return check if any(map(is_folder, task.spec.container_spec.mounts)) else None
+
+
+def _network_configuration(task: pb.Task) -> Check | None:
+    """Checks that the node has the task's config-only networks."""
+    templates = sorted({each.network.spec.config_from.network for each in task.networks_attachments} - {""})
+
+    def check(account: NodeInfo) -> Collection[str]:
+        known = account.node.description.engine.config_networks
         return [f'--config-only network "{name}"' for name in templates if name not in known]
 
-    return check if level else None
+    return check if templates else None
 
 
 def _overlays(task: pb.Task) -> Check | None:
@@ -201,23 +227,6 @@ def _platform(task: pb.Task) -> Check | None:
     return check if platforms else None
 
 
-def _version(task: pb.Task) -> Check | None:
-    """Checks that the node's agent knows the features that the task needs.
-
-    An older one would start it without them.
-    """
-    levels = {}
-    if task.one_off == pb.ONE_OFF_RUN:
-        levels["service run"] = DEPLOYMENTS_LEVEL
-    if has_secret_variables(task.spec.container_spec):
-        levels["secrets as variables"] = SECRET_VARIABLES_LEVEL
-
-    def check(account: NodeInfo) -> Collection[str]:
-        return [name for name, level in levels.items() if account.node.description.feature_level < level]
-
-    return check if levels else None
-
-
 def _pushed_image(task: pb.Task) -> Check | None:
     """Checks that the node has an engine, and a version that gets pushed images."""
 
@@ -279,10 +288,13 @@ def _max_replicas(task: pb.Task) -> Check | None:
     return check if limit else None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Filter:
     reason: str
-    """The word that metrics use for tasks that this filter keeps waiting."""
+    """The word that metrics use for tasks that this filter keeps waiting.
+
+    It is stored with the task, and the metrics of an older manager fail on one that it does not know.
+    """
     message: str
     """Of the nodes that it excluded."""
     check_for: Callable[[pb.Task], Check | None]
@@ -292,13 +304,15 @@ class Filter:
 FILTERS = (
     Filter("availability", "{} not available for new tasks", _ready),
     Filter("plugin", "missing plugin on {}", _plugins),
+    # An older node does not describe all that it has, so the next filters would name a wrong cause.
+    Filter("version", "Swarmlet is too old on {}", _version),
+    Filter("plugin", "no writable folders on {}", _folders),
     Filter("network_config", "missing network configuration on {}", _network_configuration),
     Filter("overlays", "no overlay networks on {}", _overlays),
     Filter("encryption", "{} without encryption", _encryption),
     Filter("routes", "routes cannot reach {}", _routes),
     Filter("constraints", "scheduling constraints not satisfied on {}", _constraints),
     Filter("platform", "unsupported platform on {}", _platform),
-    Filter("version", "Swarmlet is too old on {}", _version),
     Filter("pushed_image", "no pushed images on {}", _pushed_image),
     Filter("superseded", "superseded copy of a volume on {}", _current_volumes),
     # What depends on other tasks comes last: a node that could never run the task is reported as such.
@@ -306,7 +320,7 @@ FILTERS = (
     Filter("host_port", "host-mode port already in use on {}", _host_ports),
     Filter("max_replicas", "max replicas per node limit exceed on {}", _max_replicas),
 )
-REASONS = (NOT_YET, NO_NETWORK, NO_NODES, VOLUME, NODE_DOWN, *(each.reason for each in FILTERS))
+REASONS = (NOT_YET, NO_NETWORK, NO_NODES, VOLUME, NODE_DOWN, *dict.fromkeys(each.reason for each in FILTERS))
 
 
 def reason_of(task: pb.Task) -> str:
@@ -321,41 +335,40 @@ class Pipeline:
     """All filters that concern one task, in order; counts what each turned away."""
 
     def __init__(self, task: pb.Task, filters: Sequence[Filter] = FILTERS) -> None:
-        checks = ((each.reason, each.check_for(task)) for each in filters)
-        self._checks = [(reason, check) for reason, check in checks if check is not None]
-        self._refused: Counter[str] = Counter()
-        self._lacking: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        checks = ((each, each.check_for(task)) for each in filters)
+        self._checks = [(by, check) for by, check in checks if check is not None]
+        self._refused: Counter[Filter] = Counter()
+        self._lacking: defaultdict[Filter, Counter[str]] = defaultdict(Counter)
 
     def passes(self, account: NodeInfo) -> bool:
-        for reason, check in self._checks:
+        for by, check in self._checks:
             if lacking := check(account):
-                self._refused[reason] += 1
-                self._lacking[reason].update(lacking)
+                self._refused[by] += 1
+                self._lacking[by].update(lacking)
                 return False
         return True
 
     def rejection_reason(self, account: NodeInfo) -> str:
         """Why this node cannot run the task; empty if it can."""
-        for reason, check in self._checks:
+        for by, check in self._checks:
             if lacking := ", ".join(check(account)):
-                (by,) = (each for each in FILTERS if each.reason == reason)
                 is_away = by.check_for is _ready
                 return f"the node is {lacking}" if is_away else f"{by.message.format('that node')}: {lacking}"
         return ""
 
     def explain(self) -> tuple[str, str]:
         """Why no node was found, as text and as one of REASONS; begins with what excluded most nodes."""
-        refused = [each for each in FILTERS if self._refused[each.reason]]
+        refused = [each for each in FILTERS if self._refused[each]]
         if not refused:
             return "no suitable node", NO_NODES
-        refused.sort(key=lambda each: -self._refused[each.reason])
+        refused.sort(key=lambda each: -self._refused[each])
         return f"no suitable node ({'; '.join(map(self._explain, refused))})", refused[0].reason
 
     def _explain(self, by: Filter) -> str:
         """What the nodes that a filter excluded lack, and how many of them lack it if not all do."""
-        count = self._refused[by.reason]
+        count = self._refused[by]
         # Nodes are checked in an order that changes with their tasks; the message must not.
-        lacking = self._lacking[by.reason].most_common()
+        lacking = self._lacking[by].most_common()
         lacking.sort(key=lambda each: (-each[1], each[0] if each[1] < count else ""))
         wants = [want if n == count else f"{want} ({_nodes(n)})" for want, n in lacking]
         return f"{by.message.format(_nodes(count))}: {', '.join(wants)}"

@@ -145,7 +145,7 @@ def test_nodes_of_level_5_get_no_task_with_a_single_file_of_a_volume(cluster):
 
     start(cluster, service)
 
-    assert "a newer version of Swarmlet" in why(cluster, "web")
+    assert "Swarmlet is too old on 3 nodes: writable files of a project" in why(cluster, "web")
 
 
 def test_older_nodes_get_no_task_with_a_folder(cluster):
@@ -153,4 +153,12 @@ def test_older_nodes_get_no_task_with_a_folder(cluster):
 
     start(cluster, a_sharer(on="a"))
 
-    assert "a newer version of Swarmlet" in why(cluster, "web")
+    assert "Swarmlet is too old on 1 node: project folders" in why(cluster, "web")
+
+
+def test_a_node_that_cannot_keep_folders_gets_no_task_with_one(cluster):
+    change(cluster, node(cluster, "a"), lambda n: setattr(n.description.volumes, "keeps_folders", False))
+
+    start(cluster, a_sharer(on="a"))
+
+    assert "no writable folders on 1 node: they need a Docker Engine" in why(cluster, "web")

@@ -149,7 +149,10 @@ def test_a_task_goes_to_a_node_that_has_the_configuration_of_its_network():
     with Cluster(a_node("old"), a_new_node("new"), lan, on(a_service("web", 2), lan)) as cluster:
         cluster.run(5)
         errors = {task.status.err for task in cluster.tasks()}
-        assert all('--config-only network "here"' in e and "a newer version" in e for e in errors)
+        assert errors == {
+            'no suitable node (Swarmlet is too old on 1 node: network "lan"; '
+            'missing network configuration on 1 node: --config-only network "here")'
+        }
 
         describe(cluster, "new", lambda description: description.engine.config_networks.append("here"))
         cluster.run(5)
