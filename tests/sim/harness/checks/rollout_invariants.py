@@ -59,7 +59,9 @@ class RolloutChecker:
                 self._violation(f"{task.name} runs again in a rollout in which it has succeeded")
         elif not task.one_off and revision not in self._allowed[service.id]:
             self._violation(f"{task.name} of {revision} was created before its pre_start had succeeded")
-        if service.id in self._held and self._new_slots(service) > self._held[service.id]:
+        # The write that replaces a failed canary can also roll the service back.
+        is_current = revision == _revision(service.spec.task_template)
+        if service.id in self._held and is_current and self._new_slots(service) > self._held[service.id]:
             self._violation(f"the held update of {service.spec.name} has gone on to {task.name} by itself")
 
     def task_changed(self, task: pb.Task) -> None:
