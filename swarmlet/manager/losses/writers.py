@@ -14,7 +14,7 @@ from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_s
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.rules.storage import Storage, storages, written_paths
-from swarmlet.rules.volumes import is_path, written_volumes
+from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import allows_writers, second_writer_warning, several_writers_setting
 from swarmlet.stack.tasks import slot_of
 from swarmlet.store.volumes import data_storages
@@ -106,18 +106,22 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     """With start-first, the scheduler keeps two tasks from one volume, but not from one path."""
     spec = outcome.spec
-    former = outcome.former
-    if former is None or former.spec.name != spec.name or is_job(spec.mode):
+    if is_job(spec.mode) or trial.change.request.is_rollback:
         return
-    is_start_first = spec.update_config.order == pb.UPDATE_ORDER_START_FIRST
-    was_start_first = former.spec.update_config.order == pb.UPDATE_ORDER_START_FIRST
-    if was_start_first or not is_start_first or trial.change.request.is_rollback:
-        return
-    kept = {each.source for each in storages(spec.task_template) if each.is_path}
-    paths = {data.name for slot in outcome.slots for data in slot.data if is_path(data.name)} & kept
-    for path in sorted(paths):
+    current = trial.before.services.by_name(spec.name)
+    known = _shared_in_updates(current.spec) if current is not None else set()
+    # Under another name, or on a new path, the tasks first meet in a later update.
+    used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()
+    for path in sorted(_shared_in_updates(spec) - known):
         text = f"with start-first, two tasks of service {spec.name} write to path {path} during an update"
-        yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_intended(spec)}", has_data=True)
+        yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_intended(spec)}", has_data=path in used)
+
+
+def _shared_in_updates(spec: pb.ServiceSpec) -> set[str]:
+    """The paths that a task and its successor write to at the same time."""
+    if spec.update_config.order != pb.UPDATE_ORDER_START_FIRST:
+        return set()
+    return {each.source for each in storages(spec.task_template) if each.is_path}
 
 
 def _volumes(change: ProposedChange, spec: pb.ServiceSpec) -> dict[str, Storage]:

@@ -33,6 +33,8 @@ class Ledger:
         """While a flag has asked for it, or a warning has announced it."""
         self.may_go_back = False
         """After a warning that a server goes on with other rows. It must not start without any."""
+        self.starts_first: set[str] = set()
+        """The services that were deployed despite a warning that their tasks share a path in every update."""
         self.losses: list[str] = []
         self.shared_paths: dict[str, Copy] = {}
         self._written = 0
@@ -53,7 +55,9 @@ class Ledger:
 
     def task_started(self, engine: DatabaseEngine, task: pb.Task, copy: Copy) -> None:
         writers = sorted(each.name for each, other in engine.servers() if other is copy)
-        if len(writers) > 1:
+        if writers == [task.name] * 2 and task.service_name in self.starts_first:
+            self.losses.append(f"{task.name} has started beside its predecessor")
+        elif len(writers) > 1:
             self._lose(f"two servers write to the same data ({', '.join(writers)} on {engine.hostname})")
         elif copy.data != self.rows and copy.data and self.may_go_back:
             self.losses.append(f"{task.name} has gone back to other rows")

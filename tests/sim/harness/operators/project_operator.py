@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -270,6 +271,7 @@ class ProjectOperator(Operator):
                 ledger.is_loss_allowed |= bool(flags) or (is_announced and not line.startswith(_OURS_ALONE))
                 # Going back to rows that were left earlier needs no flag.
                 ledger.may_go_back = any("has data already" in each for each in before[0])
+                ledger.starts_first.update(re.findall(r"start-first, two tasks of service (\S+)", printed))
             return False
 
         ledger.write()

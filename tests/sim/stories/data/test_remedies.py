@@ -507,6 +507,21 @@ async def test_several_writers_of_a_path_are_declared_as_intended(user):
     await user.up(settings={"replicas": 2}, order="start-first", extension={"single_writer": False})
 
 
+@story(database, {"mount": "data", "order": "start-first"})
+async def test_a_service_that_starts_first_is_warned_once_when_it_gets_a_path(user):
+    def tool(image, *volumes):
+        return {"image": image, "volumes": [*volumes], "deploy": {"update_config": {"order": "start-first"}}}
+
+    async def warned(**others):
+        await user.up(others=others)
+        text = "".join(user.operator.outcomes[-1].warnings)
+        return re.findall(r"two tasks of service shop_(\w+) write to path (\S+)", text)
+
+    first = {"old": tool("old:1"), "new": tool("new:1", "/srv/a:/a", "/srv/b:/b:ro", "/var/log:/log")}
+    assert await warned(**first) == [("new", "/srv/a")]
+    assert await warned(old=tool("old:1", "/srv/c:/c"), new=tool("new:2", "/srv/a:/a")) == [("old", "/srv/c")]
+
+
 # ---- imported services
 
 HELD = "--label swarmlet.hold=node.hostname==w0 --constraint node.hostname==w0"
