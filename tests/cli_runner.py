@@ -42,7 +42,10 @@ def run(
         child = command._Popen(command)
         try:
             if child.wait(timeout) is None:
-                raise subprocess.TimeoutExpired(["swarmlet", *words], timeout)
+                error = subprocess.TimeoutExpired(["swarmlet", *words], timeout)
+                for path in sorted(directory.glob("[12]")):
+                    error.add_note(path.read_text(errors="replace"))
+                raise error
         finally:
             # Also of a test that is given up: what it made cannot be removed while a command works on it.
             child.kill()
