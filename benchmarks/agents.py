@@ -74,9 +74,10 @@ class _TimedSession:
         self.transport = session.transport
 
     async def send(self, message: pb.AgentMessage) -> None:
+        # First, because a message to a session that has ended does not end the silence.
+        await self._session.send(message)
         self._link.silence_seconds = max(self._link.silence_seconds, monotonic() - self._link.sent_at)
         self._link.sent_at = monotonic()
-        await self._session.send(message)
 
     def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]:
         return aiter(self._session)
