@@ -13,10 +13,13 @@ from swarmlet.api.taskstate import has_run, is_desired
 from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
-from swarmlet.rules.storage import Storage, storages, written_paths
+from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other
+from swarmlet.placement.node_set import host_ports
+from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import allows_writers, second_writer_warning, several_writers_setting
 from swarmlet.stack.tasks import slot_of
+from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import data_storages
 
 _RISK = "which can destroy a database"
@@ -108,20 +111,42 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     spec = outcome.spec
     if is_job(spec.mode) or trial.change.request.is_rollback:
         return
-    current = trial.before.services.by_name(spec.name)
-    known = _shared_in_updates(current.spec) if current is not None else set()
+    view = trial.before
+    current = view.services.by_name(spec.name)
+    shared = _shared_in_update(view, spec, spec)
+    if current is not None:
+        shared |= _shared_in_update(view, current.spec, spec)
+        shared -= _shared_in_update(view, current.spec, current.spec)
     # Under another name, or on a new path, the tasks first meet in a later update.
     used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()
-    for path in sorted(_shared_in_updates(spec) - known):
+    for path in sorted(shared):
         text = f"with start-first, two tasks of service {spec.name} write to path {path} during an update"
         yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_intended(spec)}", has_data=path in used)
 
 
-def _shared_in_updates(spec: pb.ServiceSpec) -> set[str]:
+def _shared_in_update(view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:
     """The paths that a task and its successor write to at the same time."""
-    if spec.update_config.order != pb.UPDATE_ORDER_START_FIRST:
+    if new.update_config.order != pb.UPDATE_ORDER_START_FIRST:
         return set()
+    paths = _paths(old) & _paths(new)
+    if not paths or _may_share_a_node(old, new):
+        return paths
+    # The successor may still start first on another node, which has the same files from a file server.
+    return {path for path in paths if any(is_shared(node, path) for node in view.nodes)}
+
+
+def _paths(spec: pb.ServiceSpec) -> set[str]:
     return {each.source for each in storages(spec.task_template) if each.is_path}
+
+
+def _may_share_a_node(old: pb.ServiceSpec, new: pb.ServiceSpec) -> bool:
+    one, other = (
+        pb.Task(spec=each.task_template, endpoint=pb.Endpoint(ports=each.endpoint_spec.ports))
+        for each in (old, new)
+    )
+    is_limited = new.mode.HasField("replicated") and other.spec.placement.max_replicas == 1
+    has_same_port = not set(host_ports(one)).isdisjoint(host_ports(other))
+    return not (is_limited or has_same_port or exclude_each_other(one, other))
 
 
 def _volumes(change: ProposedChange, spec: pb.ServiceSpec) -> dict[str, Storage]:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator import context, stand_ins
+from swarmlet.manager.orchestrator import context, rollout, stand_ins
 from swarmlet.manager.scheduler import predecessors
 from swarmlet.placement.filters import FILTERS, Pipeline
 from tests.sim.harness.scenario import Scenario
@@ -95,3 +95,13 @@ def test_an_early_stand_in_is_found(monkeypatch, settings, found):
         monkeypatch.setattr(stand_ins, rule, lambda *_: False)
 
     assert found in violations(a_spec("one", constraints=ON_WORKERS, **settings), cut_off)
+
+
+def test_a_held_update_that_goes_on_by_itself_is_found(monkeypatch):
+    async def hold_and_forget(stage, service_id):
+        await update(stage, service_id)
+        await stage.until(lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_HELD)
+        monkeypatch.setattr(rollout, "_plan_canaries", rollout._advance)
+        await stage.update(service_id, replicas=4)
+
+    assert "has gone on to" in violations(a_spec("web", 3, canary=1), hold_and_forget)

@@ -33,8 +33,8 @@ class Ledger:
         """While a flag has asked for it, or a warning has announced it."""
         self.may_go_back = False
         """After a warning that a server goes on with other rows. It must not start without any."""
-        self.starts_first: set[str] = set()
-        """The services that were deployed despite a warning that their tasks share a path in every update."""
+        self.overlaps: set[tuple[str, str]] = set()
+        """Each service and path that a warning about start-first has named, while it has that order."""
         self.losses: list[str] = []
         self.shared_paths: dict[str, Copy] = {}
         self._written = 0
@@ -55,7 +55,7 @@ class Ledger:
 
     def task_started(self, engine: DatabaseEngine, task: pb.Task, copy: Copy) -> None:
         writers = sorted(each.name for each, other in engine.servers() if other is copy)
-        if writers == [task.name] * 2 and task.service_name in self.starts_first:
+        if writers == [task.name] * 2 and (task.service_name, _data_mount(task).source) in self.overlaps:
             self.losses.append(f"{task.name} has started beside its predecessor")
         elif len(writers) > 1:
             self._lose(f"two servers write to the same data ({', '.join(writers)} on {engine.hostname})")
@@ -123,7 +123,7 @@ class DatabaseEngine(VolumeEngine):
 
     def _mount(self, task: pb.Task) -> Callable[[], Copy]:
         container = task.spec.container_spec
-        mount = next((each for each in container.mounts if each.target == TARGET), pb.Mount())
+        mount = _data_mount(task)
         if mount.source and mount.type == pb.MOUNT_TYPE_BIND:
             is_shared = self.has_share and mount.source.startswith(SHARE)
             paths = self.ledger.shared_paths if is_shared else self.paths
@@ -141,6 +141,10 @@ class DatabaseEngine(VolumeEngine):
 
     def _behaviour_of(self, task: pb.Task) -> Behaviour:
         return Behaviour(stop_seconds=random.Random(task.id).choice([0.0, 0.1, 3.0]))
+
+
+def _data_mount(task: pb.Task) -> pb.Mount:
+    return next((each for each in task.spec.container_spec.mounts if each.target == TARGET), pb.Mount())
 
 
 class _Controller(SimulatedController):

@@ -63,8 +63,10 @@ class Checkout:
     has_backup: bool = False
     project: str = STACK
     """Its folder's name."""
+    keys: Mapping[str, Any] = field(default_factory=dict)
+    """More keys of the database's service."""
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """More keys of the database's `deploy`."""
+    """More keys of its `deploy`."""
     extension: Mapping[str, Any] = field(default_factory=dict)
     """More keys of its `x-swarmlet`."""
     more_mounts: Sequence[str] = ()
@@ -96,6 +98,7 @@ class Checkout:
                 **self.settings,
             },
             "x-swarmlet": {"backup": {"cron": "0 3 1 1 *", "stop": True}} if self.has_backup else {},
+            **self.keys,
         }
         service["x-swarmlet"] = {**service["x-swarmlet"], **self.extension}
         content = {
@@ -271,7 +274,7 @@ class ProjectOperator(Operator):
                 ledger.is_loss_allowed |= bool(flags) or (is_announced and not line.startswith(_OURS_ALONE))
                 # Going back to rows that were left earlier needs no flag.
                 ledger.may_go_back = any("has data already" in each for each in before[0])
-                ledger.starts_first.update(re.findall(r"start-first, two tasks of service (\S+)", printed))
+                ledger.overlaps.update(re.findall(r"two tasks of service (\S+) write to path (\S+)", printed))
             return False
 
         ledger.write()
@@ -280,6 +283,9 @@ class ProjectOperator(Operator):
         await self._settle()
         # A loss that was allowed may come with a later start, unless one server has all rows now.
         ledger.is_loss_allowed &= not ledger.is_served() or len(ledger.servers()) > 1
+        services = (each.spec for each in self._view.services)
+        first = {spec.name for spec in services if spec.update_config.order == pb.UPDATE_ORDER_START_FIRST}
+        ledger.overlaps = {(service, path) for service, path in ledger.overlaps if service in first}
         self.outcomes.append(Outcome(result, bool(before), before[0] if before else []))
         return self.outcomes[-1]
 

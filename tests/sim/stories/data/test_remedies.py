@@ -522,6 +522,34 @@ async def test_a_service_that_starts_first_is_warned_once_when_it_gets_a_path(us
     assert await warned(old=tool("old:1", "/srv/c:/c"), new=tool("new:2", "/srv/a:/a")) == [("old", "/srv/c")]
 
 
+KEEP_TASKS_APART = (
+    {"more_mounts": ["other:/other"]},
+    {"keys": {"ports": [{"target": 80, "published": 8000, "mode": "host"}]}},
+    {"settings": {"placement": {"max_replicas_per_node": 1}}},
+)
+OVERLAP = "with start-first, two tasks of service shop_db write to path"
+
+
+@story(database, *KEEP_TASKS_APART, mount=PATH)
+async def test_start_first_needs_no_flag_while_the_old_task_has_to_leave_its_node_first(user):
+    assert "WARNING" not in await user.up(order="start-first")
+    await user.up(image="db:2")
+
+    user.assert_keeps_all_rows()
+    assert OVERLAP in await user.refusal(user.operator.up(more_mounts=[], keys={}, settings={}))
+
+
+@story(database, *KEEP_TASKS_APART, mount=f"{SHARE}/db")
+async def test_tasks_on_two_nodes_still_share_the_path_of_a_file_server(user):
+    assert OVERLAP in await user.refusal(user.operator.up(order="start-first"))
+
+
+@story(database, mount=PATH)
+async def test_what_only_the_new_task_has_does_not_keep_it_from_the_old_one(user):
+    for edits in KEEP_TASKS_APART[:2]:
+        assert OVERLAP in await user.refusal(user.operator.up(order="start-first", **edits))
+
+
 # ---- imported services
 
 HELD = "--label swarmlet.hold=node.hostname==w0 --constraint node.hostname==w0"
