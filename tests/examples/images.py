@@ -149,7 +149,13 @@ def postgres_on_debian(dockerfile):
 def etcd_on_debian(dockerfile):
     """It has the packages that the Dockerfile installs already, and NATS as a second clustered program."""
     packages = re.search(r"--no-install-recommends ([\w -]+)", dockerfile.read_text())[1].split()
-    return Image(_debian("etcd", [*packages, "nats-server"], "", {}), [_PATH])
+    # A restarted member of Debian 13's NATS 2.10 sometimes never catches up, also outside of containers.
+    texts = {
+        "etc/apt/sources.list.d/sid.list": f"deb {_mirror()} sid main\n",
+        "etc/apt/preferences.d/sid": "Package: *\nPin: release n=sid\nPin-Priority: 100\n",
+    }
+    packages += ["systemd-standalone-sysusers/trixie", "nats-server/sid"]
+    return Image(_debian("etcd", packages, "", texts), [_PATH])
 
 
 def _write_root(file, files, texts):
@@ -180,11 +186,7 @@ def _debian(name, packages, script, texts):
         raise EngineMissing("not installed: debootstrap")
 
     def bootstrap(root):
-        sources = ("--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian", "Component: main")
-        mirrors = [url for url in _run("apt-get", "indextargets", *sources).split() if "-security" not in url]
-        if not mirrors:
-            raise EngineMissing("apt has no source of Debian's packages: apt-get update")
-        _run("unshare", "--mount", "debootstrap", "--variant=minbase", "trixie", root, mirrors[0])
+        _run("unshare", "--mount", "debootstrap", "--variant=minbase", "trixie", root, _mirror())
 
     def install(folder):
         root = folder / "root"
@@ -207,6 +209,15 @@ def _debian(name, packages, script, texts):
         shutil.rmtree(root)
 
     return _cached(name, repr((packages, script, texts)), install) / "root.tar"
+
+
+def _mirror():
+    sources = ("--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian", "Component: main")
+    listed = _run("apt-get", "indextargets", *sources) if shutil.which("apt-get") else ""
+    mirrors = [url for url in listed.split() if "-security" not in url]
+    if not mirrors:
+        raise EngineMissing("apt has no source of Debian's packages: apt-get update")
+    return mirrors[0]
 
 
 def _cached(name, recipe, make):

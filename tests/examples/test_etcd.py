@@ -62,25 +62,6 @@ class Programs(story.Example):
         self.lab.swarmlet("secret", "create", "token", "-", stdin="first")
         self.release()
 
-    def form(self):
-        """Waits for the first writes.
-
-        On a busy machine, NATS 2.10 has formed its group of only two members, and never added the third.
-        Such a cluster has no data yet, and begins again.
-        """
-        for cluster in (each for each in self.clusters.values() if isinstance(each, members.Nats)):
-            try:
-                self.lab.until(lambda cluster=cluster: cluster.acknowledged, "a stream")
-            except AssertionError:
-                names = [
-                    task["Name"].split(".")[:2] for each in cluster.services for task in self.lab.tasks(each)
-                ]
-                for script in ("mv /data/jetstream /data/old", "kill -INT 1"):
-                    for name in names:
-                        self.lab.swarmlet("service", "exec", ".".join(name), "sh", "-c", script)
-        self.wait_for_writes()
-        self.wait_until_whole()
-
     def _by_member(self, name, service):
         text = re.sub(rf"{name}(?=\d|{{{{)", f"{name}-", yaml.safe_dump(service))
         services = {}
@@ -255,6 +236,7 @@ def test_no_planned_act_costs_a_quorum_or_a_write(tmp_path):
         assert output.count("is healthy") == len(NODES)
         programs.install()
         with members.writing(programs.clusters.values()):
-            programs.form()
+            programs.wait_for_writes()
+            programs.wait_until_whole()
             for act in ACTS:
                 programs.go_through(act, fewest=3 if act is gap else 2)
