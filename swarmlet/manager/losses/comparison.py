@@ -392,8 +392,11 @@ class _Comparison:
         if others and others <= taken:
             what = describe_claimed(data.name)
             return f"its data can move only to a further node: the others have the {what} of another replica"
+        way = way_off_node(self.view, claim, data.node_id, "NODE")
+        if self.placement.constraints and not others and self._fits(data.node_id):
+            return f"no other node meets its constraints. Once one does, {way}"
         if self._fits(data.node_id) or len(fitting) != 1:
-            return way_off_node(self.view, claim, data.node_id, "NODE")
+            return way
         host = self.view.hostname(fitting[0].id)
         has_volume = data.name in fitting[0].description.volumes.names
         if has_volume or filled_at(self.view, data.name, fitting[0].id) is not None:
