@@ -8,6 +8,7 @@ from __future__ import annotations
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
+from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, written_volumes
 
 _RISK = "which can destroy a database"
@@ -63,6 +64,26 @@ def allows_writers(spec: pb.ServiceSpec) -> bool:
     """Whether the service says that several writers are intended."""
     placement = spec.task_template.placement
     return placement.HasField("single_writer") and not placement.single_writer
+
+
+def writable_paths(spec: pb.ServiceSpec) -> set[str]:
+    """The paths of the node in which the service may keep data."""
+    return {each.source for each in storages(spec.task_template) if each.is_path}
+
+
+def rollout_configs(spec: pb.ServiceSpec) -> dict[str, pb.UpdateConfig]:
+    """The settings of updates and of rollbacks, by the word that their flags begin with."""
+    return {"update": spec.update_config, "rollback": spec.rollback_config}
+
+
+def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:
+    """Edits the spec that a rollback goes back to, so that it gives no path a second writer again."""
+    if allows_writers(earlier) or not writable_paths(earlier):
+        return
+    for kind, config in rollout_configs(earlier).items():
+        order = rollout_configs(present)[kind].order
+        if config.order == pb.UPDATE_ORDER_START_FIRST != order:
+            config.order = order
 
 
 def rerun_refusal(spec: pb.ServiceSpec) -> str:

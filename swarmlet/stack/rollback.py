@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
+from swarmlet.rules.writers import rollout_configs
 from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import refer_by_id, versions_of
@@ -31,6 +32,9 @@ def rollback_target(
     if earlier is None:
         return None, []
     spec = with_present_safeguards(earlier, present)
+    notes = []
+    if rollout_configs(spec) != rollout_configs(earlier):
+        notes.append(f"service {name} keeps stop-first, so that two tasks do not write to one path")
     if number is not None:
         scale_like(spec.mode, present.mode)
     elif is_same_revision(spec, present):
@@ -39,9 +43,11 @@ def rollback_target(
         return spec, [
             f'this rollback of {name} {does}. "swarmlet service history {name}" lists earlier versions, and '
             f'"swarmlet service rollback --to N {name}" goes back to one'
-            + (". The backup settings stay" if spec.backup != earlier.backup else "")
+            + (". The backup settings stay" if spec.backup != earlier.backup else ""),
+            *notes,
         ]
-    notes = [f"service {name} keeps its present backup settings"] if spec.backup != earlier.backup else []
+    if spec.backup != earlier.backup:
+        notes.append(f"service {name} keeps its present backup settings")
     if spec.disruption_budget != earlier.disruption_budget:
         notes.append(f"service {name} keeps its present --max-unavailable")
     if number is None and service.update_status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:

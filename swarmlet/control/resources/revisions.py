@@ -16,6 +16,7 @@ from swarmlet.control.revision_changes import is_same_revision, scale_like
 from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
+from swarmlet.rules.writers import keep_stop_first
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
 
@@ -113,9 +114,11 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     """Returns a copy of an earlier spec for a rollback, which keeps the present backups and budget.
 
     If the backup settings do not fit the earlier spec, as when that has no volume, it keeps its own. An
-    imported service does not begin to wait again for a host that has moved.
+    imported service does not begin to wait again for a host that has moved, and one that writes to a path
+    does not begin to start first again.
     """
     earlier = deepcopy(earlier)
+    keep_stop_first(earlier, present)
     if present.HasField("disruption_budget"):
         earlier.disruption_budget.CopyFrom(present.disruption_budget)
     for constraint in set(awaited_constraints(earlier)) - set(awaited_constraints(present)):

@@ -25,6 +25,7 @@ from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.project_files import writable_copies
 from swarmlet.rules.storage import claimable_names, written_paths
+from swarmlet.rules.writers import rollout_configs
 from swarmlet.stack.tasks import Slot, slot_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables
 from swarmlet.store.volumes import ignores_claims
@@ -325,10 +326,12 @@ def _affected(change: ProposedChange) -> Iterator[Outcome]:
 def _may_affect_data(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
     old = current.task_template
     new = spec.task_template
+    if rollout_configs(current) != rollout_configs(spec):
+        return True
     if is_stopped(current) and is_stopped(spec):
         # The rest is looked at when it is started.
         return old.placement != new.placement or old.container_spec.mounts != new.container_spec.mounts
-    fields = ("task_template", "mode", "endpoint_spec", "update_config")
+    fields = ("task_template", "mode", "endpoint_spec")
     return any(getattr(current, each) != getattr(spec, each) for each in fields)
 
 

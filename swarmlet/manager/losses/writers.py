@@ -17,7 +17,13 @@ from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other
 from swarmlet.placement.node_set import host_ports
 from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.volumes import written_volumes
-from swarmlet.rules.writers import allows_writers, second_writer_warning, several_writers_setting
+from swarmlet.rules.writers import (
+    allows_writers,
+    rollout_configs,
+    second_writer_warning,
+    several_writers_setting,
+    writable_paths,
+)
 from swarmlet.stack.tasks import slot_of
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import data_storages
@@ -56,7 +62,11 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
     """Yields the paths on which a task of the service would begin to write beside another."""
     spec = outcome.spec
     change = trial.change
-    if outcome.is_idle or allows_writers(spec) or spec.name not in change.specs:
+    if allows_writers(spec) or spec.name not in change.specs:
+        return
+    # Also while it is stopped: once it starts, this would no longer be new.
+    yield from _overlapping(trial, outcome)
+    if outcome.is_idle:
         return
     current = trial.before.services.by_name(spec.name)
     present = trial.before.tasks.find("service", current.id) if current is not None else []
@@ -79,7 +89,6 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
                 elif other.name != spec.name and is_new and _excludes(change, spec, other, storage):
                     yield _two_services(change, spec, other, storage, has_data=has_data)
         yield None
-    yield from _overlapping(trial, outcome)
 
 
 def _writers_by_volume(change: ProposedChange) -> dict[str, list[pb.ServiceSpec]]:
@@ -107,36 +116,43 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
 
 
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
-    """With start-first, the scheduler keeps two tasks from one volume, but not from one path."""
+    """With start-first, the scheduler keeps two tasks from one volume, but not from one path.
+
+    The order of rollbacks counts as soon as it is set, because an automatic rollback can ask nobody.
+    """
     spec = outcome.spec
+    view = trial.before
     if is_job(spec.mode) or trial.change.request.is_rollback:
         return
-    view = trial.before
     current = view.services.by_name(spec.name)
-    shared = _shared_in_update(view, spec, spec)
-    if current is not None:
-        shared |= _shared_in_update(view, current.spec, spec)
-        shared -= _shared_in_update(view, current.spec, current.spec)
+    kinds_by_path: dict[str, list[str]] = {}
+    for kind in rollout_configs(spec):
+        shared = _shared_in(kind, view, spec, spec)
+        if current is not None:
+            shared |= _shared_in(kind, view, current.spec, spec)
+            shared -= _shared_in(kind, view, current.spec, current.spec)
+        for path in shared:
+            kinds_by_path.setdefault(path, []).append(kind)
     # Under another name, or on a new path, the tasks first meet in a later update.
     used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()
-    for path in sorted(shared):
-        text = f"with start-first, two tasks of service {spec.name} write to path {path} during an update"
-        yield _loss(spec, f"{text}, {_RISK}", f"use stop-first, or {_intended(spec)}", has_data=path in used)
+    for path, kinds in sorted(kinds_by_path.items()):
+        during = " or ".join("an update" if kind == "update" else "a rollback" for kind in kinds)
+        flags = " ".join(f"--{kind}-order stop-first" for kind in kinds)
+        keys = " and ".join(f"deploy.{kind}_config.order" for kind in kinds)
+        text = f"with start-first, two tasks of service {spec.name} write to path {path} during {during}"
+        remedy = f"use {flags} (in a stack: {keys}), or {_intended(spec)}"
+        yield _loss(spec, f"{text}, {_RISK}", remedy, has_data=path in used)
 
 
-def _shared_in_update(view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:
-    """The paths that a task and its successor write to at the same time."""
-    if new.update_config.order != pb.UPDATE_ORDER_START_FIRST:
+def _shared_in(kind: str, view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:
+    """The paths that tasks of the two specs write to at the same time, in an update or a rollback."""
+    if rollout_configs(new)[kind].order != pb.UPDATE_ORDER_START_FIRST:
         return set()
-    paths = _paths(old) & _paths(new)
+    paths = writable_paths(old) & writable_paths(new)
     if not paths or _may_share_a_node(old, new):
         return paths
     # The successor may still start first on another node, which has the same files from a file server.
     return {path for path in paths if any(is_shared(node, path) for node in view.nodes)}
-
-
-def _paths(spec: pb.ServiceSpec) -> set[str]:
-    return {each.source for each in storages(spec.task_template) if each.is_path}
 
 
 def _may_share_a_node(old: pb.ServiceSpec, new: pb.ServiceSpec) -> bool:

@@ -283,8 +283,11 @@ class ProjectOperator(Operator):
         await self._settle()
         # A loss that was allowed may come with a later start, unless one server has all rows now.
         ledger.is_loss_allowed &= not ledger.is_served() or len(ledger.servers()) > 1
-        services = (each.spec for each in self._view.services)
-        first = {spec.name for spec in services if spec.update_config.order == pb.UPDATE_ORDER_START_FIRST}
+        first = {
+            spec.name
+            for spec in (each.spec for each in self._view.services)
+            if pb.UPDATE_ORDER_START_FIRST in (spec.update_config.order, spec.rollback_config.order)
+        }
         ledger.overlaps = {(service, path) for service, path in ledger.overlaps if service in first}
         self.outcomes.append(Outcome(result, bool(before), before[0] if before else []))
         return self.outcomes[-1]

@@ -550,6 +550,55 @@ async def test_what_only_the_new_task_has_does_not_keep_it_from_the_old_one(user
         assert OVERLAP in await user.refusal(user.operator.up(order="start-first", **edits))
 
 
+@story(database, mount=PATH)
+async def test_the_order_of_rollbacks_is_refused_like_that_of_updates(user):
+    said = await user.refusal(user.operator.up(settings={"rollback_config": {"order": "start-first"}}))
+
+    assert f"{OVERLAP} {PATH} during a rollback," in said
+    assert "use --rollback-order stop-first (in a stack: deploy.rollback_config.order)" in said
+
+
+@story(database, *({"mount": PATH, "order": "start-first", **each} for each in KEEP_TASKS_APART[1:]))
+async def test_a_rollback_does_not_bring_back_start_first_on_a_path(user):
+    await user.up(order="stop-first", image="db:2", keys={}, settings={})
+
+    assert "keeps stop-first" in await user.run("service rollback WAIT DB")
+    await user.run("service update WAIT --replicas-max-per-node 0 --image db:3 DB")
+
+    user.assert_keeps_all_rows()
+
+
+@story(database, mount=PATH)
+async def test_a_stopped_service_is_warned_of_start_first_too(user):
+    await user.run("service scale WAIT DB=0")
+
+    assert OVERLAP in await user.run("service update WAIT --update-order start-first DB")
+
+
+@story(
+    database, {"mount": "data"}, {"mount": PATH, "extension": {"single_writer": False}}, order="start-first"
+)
+async def test_a_rollback_brings_back_start_first_where_it_is_safe_or_intended(user):
+    user.ledger.is_loss_allowed = True
+    await user.up(order="stop-first")
+
+    await user.run("service rollback WAIT DB")
+
+    spec = user.view.services.by_name("shop_db").spec
+    assert spec.update_config.order == spec.rollback_config.order == pb.UPDATE_ORDER_START_FIRST
+
+
+@story(database, {"mount": "data"}, {"mount": PATH}, constraint=LABEL)
+async def test_a_drain_does_not_send_data_to_a_node_that_the_constraints_exclude(user):
+    said = await user.run("node update --availability drain HERE")
+    assert "no other node meets its constraints" in said
+
+    await user.run("node update --label-add db=true w1")
+    await user.follow(way(said, "Once one does", end="\n"))
+
+    user.assert_keeps_all_rows()
+
+
 # ---- imported services
 
 HELD = "--label swarmlet.hold=node.hostname==w0 --constraint node.hostname==w0"
