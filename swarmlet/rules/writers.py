@@ -78,7 +78,7 @@ def rollout_configs(spec: pb.ServiceSpec) -> dict[str, pb.UpdateConfig]:
 
 def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:
     """Edits the spec that a rollback goes back to, so that it gives no path a second writer again."""
-    if allows_writers(earlier) or not writable_paths(earlier):
+    if (allows_writers(earlier) and allows_writers(present)) or not writable_paths(earlier):
         return
     for kind, config in rollout_configs(earlier).items():
         order = rollout_configs(present)[kind].order

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import has_run, is_desired
+from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
@@ -118,30 +118,38 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     """With start-first, the scheduler keeps two tasks from one volume, but not from one path.
 
-    The order of rollbacks counts as soon as it is set, because an automatic rollback can ask nobody.
+    The order of rollbacks counts as soon as it is set, because an automatic rollback can ask nobody. A
+    service that has been overlapping is warned whenever its tasks are replaced, but stays deployable.
     """
     spec = outcome.spec
     view = trial.before
-    if is_job(spec.mode) or trial.change.request.is_rollback:
+    is_rollback = trial.change.request.is_rollback
+    if is_job(spec.mode):
         return
     current = view.services.by_name(spec.name)
-    kinds_by_path: dict[str, list[str]] = {}
-    for kind in rollout_configs(spec):
-        shared = _shared_in(kind, view, spec, spec)
-        if current is not None:
-            shared |= _shared_in(kind, view, current.spec, spec)
-            shared -= _shared_in(kind, view, current.spec, current.spec)
-        for path in shared:
-            kinds_by_path.setdefault(path, []).append(kind)
+    old = spec if current is None else current.spec
+    added: dict[str, list[str]] = {}
+    for kind in () if is_rollback else rollout_configs(spec):
+        known = set() if current is None or allows_writers(old) else _shared_in(kind, view, old, old)
+        for path in (_shared_in(kind, view, spec, spec) | _shared_in(kind, view, old, spec)) - known:
+            added.setdefault(path, []).append(kind)
     # Under another name, or on a new path, the tasks first meet in a later update.
     used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()
-    for path, kinds in sorted(kinds_by_path.items()):
-        during = " or ".join("an update" if kind == "update" else "a rollback" for kind in kinds)
-        flags = " ".join(f"--{kind}-order stop-first" for kind in kinds)
-        keys = " and ".join(f"deploy.{kind}_config.order" for kind in kinds)
-        text = f"with start-first, two tasks of service {spec.name} write to path {path} during {during}"
-        remedy = f"use {flags} (in a stack: {keys}), or {_intended(spec)}"
-        yield _loss(spec, f"{text}, {_RISK}", remedy, has_data=path in used)
+    for path, kinds in sorted(added.items()):
+        yield _overlap(spec, path, kinds, has_data=path in used)
+    replaced = (each.task for each in outcome.slots if each.slot in outcome.successor_ids)
+    if not outcome.is_idle and any(map(is_running, replaced)):
+        kind = "rollback" if is_rollback else "update"
+        for path in sorted(_shared_in(kind, view, old, spec) - added.keys()):
+            yield _overlap(spec, path, [kind], has_data=False)
+
+
+def _overlap(spec: pb.ServiceSpec, path: str, kinds: list[str], *, has_data: bool) -> pb.Loss:
+    during = " or ".join("an update" if kind == "update" else "a rollback" for kind in kinds)
+    flags = " ".join(f"--{kind}-order stop-first" for kind in kinds)
+    keys = " and ".join(f"deploy.{kind}_config.order" for kind in kinds)
+    text = f"with start-first, two tasks of service {spec.name} write to path {path} during {during}, {_RISK}"
+    return _loss(spec, text, f"use {flags} (in a stack: {keys}), or {_intended(spec)}", has_data=has_data)
 
 
 def _shared_in(kind: str, view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:

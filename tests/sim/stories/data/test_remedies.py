@@ -508,7 +508,7 @@ async def test_several_writers_of_a_path_are_declared_as_intended(user):
 
 
 @story(database, {"mount": "data", "order": "start-first"})
-async def test_a_service_that_starts_first_is_warned_once_when_it_gets_a_path(user):
+async def test_a_service_that_starts_first_is_warned_when_it_gets_a_path(user):
     def tool(image, *volumes):
         return {"image": image, "volumes": [*volumes], "deploy": {"update_config": {"order": "start-first"}}}
 
@@ -519,7 +519,26 @@ async def test_a_service_that_starts_first_is_warned_once_when_it_gets_a_path(us
 
     first = {"old": tool("old:1"), "new": tool("new:1", "/srv/a:/a", "/srv/b:/b:ro", "/var/log:/log")}
     assert await warned(**first) == [("new", "/srv/a")]
-    assert await warned(old=tool("old:1", "/srv/c:/c"), new=tool("new:2", "/srv/a:/a")) == [("old", "/srv/c")]
+    assert await warned(old=tool("old:1", "/srv/c:/c"), new=first["new"]) == [("old", "/srv/c")]
+
+
+@story(database, mount=PATH, order="start-first")
+async def test_each_update_and_rollback_that_overlaps_on_a_path_warns_but_is_not_refused(user):
+    assert f"{OVERLAP} {PATH} during an update," in await user.up(image="db:2")
+    assert f"{OVERLAP} {PATH} during a rollback," in await user.run("service rollback WAIT DB")
+    assert OVERLAP not in await user.run("service update WAIT --label-add a=b DB")
+    assert OVERLAP not in await user.run("service scale WAIT DB=0")
+    assert OVERLAP not in await user.run("service scale WAIT DB=1")
+
+
+@story(database, mount=PATH, order="start-first", extension={"single_writer": False})
+async def test_several_writers_of_a_path_can_be_taken_back(user):
+    assert OVERLAP in await user.refusal(user.operator.up(extension={}))
+    await user.up(extension={}, order="stop-first", image="db:2")
+
+    assert "keeps stop-first" in await user.run("service rollback WAIT DB")
+
+    user.assert_keeps_all_rows()
 
 
 KEEP_TASKS_APART = (
