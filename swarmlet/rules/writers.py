@@ -5,6 +5,8 @@ With `single_writer` that is refused. Without the setting it gets a warning; set
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
@@ -74,6 +76,10 @@ def writable_paths(spec: pb.ServiceSpec) -> set[str]:
 def rollout_configs(spec: pb.ServiceSpec) -> dict[str, pb.UpdateConfig]:
     """The settings of updates and of rollbacks, by the word that their flags begin with."""
     return {"update": spec.update_config, "rollback": spec.rollback_config}
+
+
+def stop_first_flags(kinds: Iterable[str]) -> str:
+    return " ".join(f"--{kind}-order stop-first" for kind in kinds)
 
 
 def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:

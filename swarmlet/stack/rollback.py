@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
-from swarmlet.rules.writers import rollout_configs
+from swarmlet.rules.writers import rollout_configs, stop_first_flags
 from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import refer_by_id, versions_of
@@ -33,8 +33,10 @@ def rollback_target(
         return None, []
     spec = with_present_safeguards(earlier, present)
     notes = []
-    if rollout_configs(spec) != rollout_configs(earlier):
-        notes.append(f"service {name} keeps stop-first, so that two tasks do not write to one path")
+    if kept := [
+        kind for kind, config in rollout_configs(spec).items() if config != rollout_configs(earlier)[kind]
+    ]:
+        notes.append(f"service {name} keeps {stop_first_flags(kept)}, because it writes to a bind mount")
     if number is not None:
         scale_like(spec.mode, present.mode)
     elif is_same_revision(spec, present):

@@ -159,7 +159,7 @@ def _add_update(group: Group, word: str) -> None:
         losses = losses_of(client, specs=[restarted(each.spec) for each in users]) if users else ()
         if not allow_data_loss:
             refuse_data_loss(losses, ALLOW_FLAG)
-        Warnings().announce(loss for loss in losses if loss.kind == pb.LOSS_KIND_FEWER_REPLICAS)
+        Warnings().announce(losses, is_accepted=True)
         # Services with pre_start may need the others.
         later = [service for service in users if service.spec.pre_start.steps]
         later = later if not detach and len(later) < len(users) else []

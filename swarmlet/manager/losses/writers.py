@@ -22,6 +22,7 @@ from swarmlet.rules.writers import (
     rollout_configs,
     second_writer_warning,
     several_writers_setting,
+    stop_first_flags,
     writable_paths,
 )
 from swarmlet.stack.tasks import slot_of
@@ -139,17 +140,17 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
         yield _overlap(spec, path, kinds, has_data=path in used)
     replaced = (each.task for each in outcome.slots if each.slot in outcome.successor_ids)
     if not outcome.is_idle and any(map(is_running, replaced)):
-        kind = "rollback" if is_rollback else "update"
-        for path in sorted(_shared_in(kind, view, old, spec) - added.keys()):
-            yield _overlap(spec, path, [kind], has_data=False)
+        shared = {kind: _shared_in(kind, view, old, spec) for kind in rollout_configs(spec)}
+        for path in sorted(shared["rollback" if is_rollback else "update"] - added.keys()):
+            yield _overlap(spec, path, [kind for kind in shared if path in shared[kind]], has_data=False)
 
 
 def _overlap(spec: pb.ServiceSpec, path: str, kinds: list[str], *, has_data: bool) -> pb.Loss:
     during = " or ".join("an update" if kind == "update" else "a rollback" for kind in kinds)
-    flags = " ".join(f"--{kind}-order stop-first" for kind in kinds)
     keys = " and ".join(f"deploy.{kind}_config.order" for kind in kinds)
     text = f"with start-first, two tasks of service {spec.name} write to path {path} during {during}, {_RISK}"
-    return _loss(spec, text, f"use {flags} (in a stack: {keys}), or {_intended(spec)}", has_data=has_data)
+    remedy = f"use {stop_first_flags(kinds)} (in a stack: {keys}), or {_intended(spec)}"
+    return _loss(spec, text, remedy, has_data=has_data)
 
 
 def _shared_in(kind: str, view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:

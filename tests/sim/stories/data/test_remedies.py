@@ -524,11 +524,22 @@ async def test_a_service_that_starts_first_is_warned_when_it_gets_a_path(user):
 
 @story(database, mount=PATH, order="start-first")
 async def test_each_update_and_rollback_that_overlaps_on_a_path_warns_but_is_not_refused(user):
-    assert f"{OVERLAP} {PATH} during an update," in await user.up(image="db:2")
-    assert f"{OVERLAP} {PATH} during a rollback," in await user.run("service rollback WAIT DB")
+    both = "use --update-order stop-first --rollback-order stop-first"
+    assert both in await user.up(image="db:2")
+    assert both in await user.run("service rollback WAIT DB")
+    assert both in await user.run("secret update WAIT shop_password FILE")
     assert OVERLAP not in await user.run("service update WAIT --label-add a=b DB")
     assert OVERLAP not in await user.run("service scale WAIT DB=0")
     assert OVERLAP not in await user.run("service scale WAIT DB=1")
+
+
+@story(database, mount=PATH, order="start-first")
+async def test_a_rollback_names_the_order_that_it_keeps(user):
+    await user.run("service update WAIT --update-order stop-first --image db:2 DB")
+
+    said = await user.run("service rollback WAIT DB")
+
+    assert "keeps --update-order stop-first," in said and f"{OVERLAP} {PATH} during a rollback," in said
 
 
 @story(database, mount=PATH, order="start-first", extension={"single_writer": False})
@@ -536,7 +547,7 @@ async def test_several_writers_of_a_path_can_be_taken_back(user):
     assert OVERLAP in await user.refusal(user.operator.up(extension={}))
     await user.up(extension={}, order="stop-first", image="db:2")
 
-    assert "keeps stop-first" in await user.run("service rollback WAIT DB")
+    assert KEEPS_BOTH in await user.run("service rollback WAIT DB")
 
     user.assert_keeps_all_rows()
 
@@ -546,6 +557,7 @@ KEEP_TASKS_APART = (
     {"keys": {"ports": [{"target": 80, "published": 8000, "mode": "host"}]}},
     {"settings": {"placement": {"max_replicas_per_node": 1}}},
 )
+KEEPS_BOTH = "keeps --update-order stop-first --rollback-order stop-first,"
 OVERLAP = "with start-first, two tasks of service shop_db write to path"
 
 
@@ -581,7 +593,7 @@ async def test_the_order_of_rollbacks_is_refused_like_that_of_updates(user):
 async def test_a_rollback_does_not_bring_back_start_first_on_a_path(user):
     await user.up(order="stop-first", image="db:2", keys={}, settings={})
 
-    assert "keeps stop-first" in await user.run("service rollback WAIT DB")
+    assert KEEPS_BOTH in await user.run("service rollback WAIT DB")
     await user.run("service update WAIT --replicas-max-per-node 0 --image db:3 DB")
 
     user.assert_keeps_all_rows()
