@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 7
+FEATURE_LEVEL = 8
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -35,6 +35,7 @@ node's description says which level its version knows.
 6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
    what tasks save.
 7: disruption budgets; causes beside the texts of errors.
+8: records of work that has several steps.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
