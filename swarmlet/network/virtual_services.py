@@ -1,8 +1,8 @@
 """Virtual services, and the interface of the balancers that program them into the kernel.
 
 For every virtual IP, in the namespace where it works:
-  - connections to any port of it, over TCP, UDP and SCTP, go to its active backends in turn, with port and
-    source address unchanged;
+  - connections to any port of it, over TCP, UDP and SCTP, go to its active backends in turns of its own,
+    with port and source address unchanged;
   - a backend that drains keeps the connections it has and gets no new ones;
   - connections of a removed backend are reset when the caller next writes; its UDP flows end with it, so
     that the next datagram goes to another backend;

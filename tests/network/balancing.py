@@ -130,6 +130,16 @@ class BalancerConformance:
 
         assert sorted(bench.who(6)) == ["one", "one", "three", "three", "two", "two"]
 
+    def test_services_that_are_called_alternately_each_take_their_own_turns(self, bench: Bench) -> None:
+        bench.serve("one", "two", "three")
+        bench.sync(bench.service("one", "two"), bench.service("one", "two", "three", vip=OTHER_VIP))
+        bench.sync(bench.service("one", "two"), bench.service("two", "three", vip=OTHER_VIP))
+
+        first, second = zip(*(bench.who() + bench.who(vip=OTHER_VIP) for _ in range(4)), strict=True)
+
+        assert sorted(first) == ["one", "one", "two", "two"]
+        assert sorted(second) == ["three", "three", "two", "two"]
+
     def test_every_port_is_balanced(self, bench: Bench) -> None:
         bench.serve("one", "two", port=81)
         bench.serve("one", "two", port=65000)

@@ -69,6 +69,15 @@ async def test_a_port_is_reached_on_every_node_and_the_server_sees_that_node(bui
         assert response == ("red", str(built.nodes[name].address.ip))
 
 
+async def test_ports_that_are_called_alternately_each_take_their_own_turns(built: Mesh) -> None:
+    ports = (PORT, PORT + 1)
+    await built.publish(*(built.port(port, "red", "green") for port in ports))
+
+    answers = [built.client.send_request(built.address_of("one"), port)[0] for port in ports * 2]
+
+    assert set(answers[::2]) == set(answers[1::2]) == {"red", "green"}
+
+
 async def test_the_server_sees_the_client_itself_where_the_port_asks_for_it(built: Mesh) -> None:
     await built.publish(
         built.port(PORT, "red", preserves_source=True),

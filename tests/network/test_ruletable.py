@@ -38,7 +38,7 @@ FORWARDS = st.builds(
     preserves_source=st.booleans(),
 )
 STEPS = st.lists(st.lists(FORWARDS, max_size=8), min_size=2, max_size=4)
-INNER = nftables.ingress_rules("host0", "ingress0", IPv4Address("10.0.0.2"), 1410, range(1, 6))
+INNER = nftables.ingress_rules("host0", "ingress0", IPv4Address("10.0.0.2"), 1410)
 OUTER = nftables.host_rules("link0", IPv4Address("169.254.74.2"))
 RETURNS = policy_routing.return_rules(
     policy_routing.TaskEnd("eth0", IPv4Interface("10.98.0.2/24"), IPv4Address("172.18.0.2"))
@@ -75,28 +75,30 @@ def test_ports_that_change_are_in_the_kernel_as_they_were_written(
 ) -> None:
     inner = host.run(lambda: RuleTable[Key, Forward]("inner", nftables.ingress_elements))
     outer = host.run(lambda: RuleTable[Key, Forward]("outer", nftables.host_elements))
+    chains = nftables.ingress_chains()
     for step in steps:
-        assert differences(host, inner, INNER, by_port(*step)) == 0
+        balanced = chains.assign(by_port(*step))
+        assert differences(host, inner, INNER + chains.commands, balanced) == 0
         assert differences(host, outer, OUTER, by_port(*step)) == 0
 
 
 def test_a_port_with_more_tasks_than_there_are_chains_for_gets_its_chain(host: Host) -> None:
     table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.ingress_elements))
-    for tasks in (nftables.CHAINS_MIN, nftables.CHAINS_MIN + 1, 100, 1):
+    chains = nftables.ingress_chains()
+    for tasks in (16, 17, 100, 1):
         targets = tuple((IPv4Address(f"10.0.1.{number}"), 80) for number in range(tasks))
-        sizes = nftables.chain_sizes(tasks)
-        rules = nftables.ingress_rules("host0", "ingress0", None, 1410, sizes)
+        balanced = chains.assign(by_port(Forward("udp", 53, targets)))
 
-        assert differences(host, table, rules, by_port(Forward("udp", 53, targets))) == 0
+        assert differences(host, table, INNER + chains.commands, balanced) == 0
     host.run(table.remove)
 
 
 def test_a_rule_whose_text_only_gets_longer_is_replaced(host: Host) -> None:
     table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.ingress_elements))
     for own in ("10.0.0.2", "10.0.0.20"):
-        rules = nftables.ingress_rules("host0", "ingress0", IPv4Address(own), 1410, [1])
+        rules = nftables.ingress_rules("host0", "ingress0", IPv4Address(own), 1410)
 
-        assert differences(host, table, rules, by_port(Forward("tcp", 80))) == 0
+        assert differences(host, table, rules, {}) == 0
 
         listed = host.run(lambda: Nft().listed(f"list chain ip {nftables.TABLE} own"))
         assert [entry["rule"]["expr"][-1] for entry in listed or [] if "rule" in entry] == [
@@ -148,8 +150,13 @@ def test_rules_that_are_refused_change_nothing(host: Host) -> None:
 def test_what_a_port_led_to_stays_until_the_next_change(host: Host) -> None:
     """A packet that has just found the port's old chain still finds a backend there."""
     table = host.run(lambda: RuleTable[Key, Forward]("left", nftables.ingress_elements))
-    rules = INNER.replace(f" ip {nftables.TABLE} ", " ip left ")
+    chains = nftables.ingress_chains()
     one, two = (IPv4Address("10.0.0.3"), 80), (IPv4Address("10.0.0.4"), 80)
+
+    def write(*forwards: Forward) -> None:
+        balanced = chains.assign(by_port(*forwards))
+        rules = (INNER + chains.commands).replace(f" ip {nftables.TABLE} ", " ip left ")
+        host.run(lambda: table.write(rules, balanced))
 
     def backends(count: int) -> int:
         (found,) = (
@@ -160,10 +167,9 @@ def test_what_a_port_led_to_stays_until_the_next_change(host: Host) -> None:
         return len(found)
 
     for number, targets in enumerate([(one, two), (one,), ()]):
-        forwards = by_port(Forward("tcp", 80, targets), Forward("tcp", 81, ()))
-        host.run(lambda now=forwards: table.write(rules, now))  # type: ignore[misc]
+        write(Forward("tcp", 80, targets), Forward("tcp", 81, ()))
         assert (backends(1), backends(2)) == [(0, 2), (1, 2), (1, 0)][number]
-    host.run(lambda: table.write(rules, by_port(Forward("tcp", 80, (two,)))))
+    write(Forward("tcp", 80, (two,)))
     assert (backends(1), backends(2)) == (1, 0)
 
 

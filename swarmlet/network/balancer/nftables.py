@@ -1,6 +1,6 @@
 """The balancer on nftables: a few large maps, so that a change costs no more than what it changes.
 
-    services     virtual IP -> the chain for its number of backends
+    services     virtual IP -> its chain, which counts the turns of its N backends
     backends_N   virtual IP and turn (0..N-1) -> backend, for all services with N of them
     pings        virtual IP -> the caller's own address
     unserved     virtual IPs without a backend, refused in a filter chain
@@ -8,20 +8,22 @@
 They are in the table `ip swarmlet`, and for IPv6 in `ip6 swarmlet` once that has services. They apply to
 the container's own packets and to those that it forwards.
 
-There is one chain for each number of backends that occurs or is near, never one per service. Conntrack
-remembers where connections go: changes here do not move them, and those to a backend that is gone are reset.
+There is one map for each number of backends, never one per service. Conntrack remembers where connections
+go: changes here do not move them, and those to a backend that is gone are reset.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.nft_elements import is_chained_map
+from swarmlet.network.netfilter.round_robin import Chain, RoundRobinChains
 from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.traffic import Traffic
@@ -91,15 +93,17 @@ class NftablesOfFamily:
         `only_forwarded`: another balancer has the container's own packets.
         """
         name = FORWARDED_TABLE if only_forwarded else TABLE
-        self._family = family
         self._base = _base(family, name, [_FORWARDED] if only_forwarded else [_OWN, _FORWARDED])
-        self._table = RuleTable[int, VirtualService](name, _elements, family=family.table, nft=nft)
+        self._table = RuleTable[int, tuple[VirtualService, Chain]](
+            name, _elements, family=family.table, nft=nft
+        )
         self._services: dict[int, VirtualService] | None = None
         """By virtual IP as a number, since numbers are compared faster than addresses."""
         self._is_made = False
         """Whether the table exists: not before its first service."""
-        self._sizes: list[int] = []
-        """The numbers of backends that have a chain, in the order in which these were made."""
+        self._chains = RoundRobinChains[int, VirtualService](
+            lambda service: len(service.active), partial(_map, family, name), partial(_chain, family, name)
+        )
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
         known, takes_over = self._services, False
@@ -119,10 +123,8 @@ class NftablesOfFamily:
             # Keep the same object for the same service, so that later comparisons are quick.
             desired[vip] = same if same is not None and same == service else service
         different = [vip for vip in known.keys() | desired.keys() if known.get(vip) is not desired.get(vip)]
-        self._make_room_for([desired[vip] for vip in different if vip in desired])
-        chains = (_chain(self._family, self._table.name, size) for size in self._sizes)
-        commands = "\n".join((self._base, *chains))
-        repaired = self._table.write(commands, desired, verify=verify)
+        balanced = self._chains.assign(desired)
+        repaired = self._table.write(self._base + self._chains.commands, balanced, verify=verify)
         self._services, self._is_made = desired, True
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
         now = {desired[vip].address: desired[vip].active for vip in different if vip in desired}
@@ -144,16 +146,9 @@ class NftablesOfFamily:
     def remove(self) -> None:
         self._table.remove()
         self._services, self._is_made = None, False
-        self._sizes.clear()
 
     def close(self) -> None:
         """Does nothing: no socket stays open between changes."""
-
-    def _make_room_for(self, services: Collection[VirtualService]) -> None:
-        """Adds chains for new numbers of backends, and for one backend more and less, which may come next."""
-        if not {len(service.active) for service in services} <= {0, *self._sizes}:
-            sizes = {max(len(service.active) + step, 1) for service in services for step in (-1, 0, 1)}
-            self._sizes += sorted(sizes.difference(self._sizes))
 
 
 def has_nftables_rules() -> bool:
@@ -168,26 +163,29 @@ def _backends(service: VirtualService) -> set[Address]:
     return {*service.active, *service.draining}
 
 
-def _chain(family: Family, name: str, size: int) -> str:
-    table, to = f"{family.table} {name}", f"{family.table} daddr"
-    turns = f"{to} . numgen inc mod {size}"
-    return (
-        f"add map {table} backends_{size} {{ typeof {turns} : {to}; }}\n"
-        f"add chain {table} among_{size}\n"
-        f"add rule {table} among_{size} dnat to {turns} map @backends_{size}"
+def _map(family: Family, name: str, size: int) -> str:
+    to = f"{family.table} daddr"
+    return f"add map {family.table} {name} backends_{size} {{ typeof {to} . numgen inc mod {size} : {to}; }}"
+
+
+def _chain(family: Family, name: str, chain: Chain) -> str:
+    place, turns = (
+        f"{family.table} {name} {chain.name}",
+        f"{family.table} daddr . numgen inc mod {chain.size}",
     )
+    return f"add chain {place}\nadd rule {place} dnat to {turns} map @backends_{chain.size}"
 
 
-def _elements(services: Iterable[VirtualService]) -> Elements:
+def _elements(services: Iterable[tuple[VirtualService, Chain]]) -> Elements:
     found: dict[ElementKey, tuple[Word, ...]] = {}
-    for service in services:
-        vip, size = address(service.address), len(service.active)
+    for service, chain in services:
+        vip = address(service.address)
         found[ElementKey("pings", (vip,))] = (address(service.caller),)
-        if not size:
+        if not chain.size:
             found[ElementKey("unserved", (vip,))] = ()
             continue
-        found[ElementKey("services", (vip,))] = (goto(f"among_{size}"),)
-        backends = f"backends_{size}"
+        found[ElementKey("services", (vip,))] = (goto(chain.name),)
+        backends = f"backends_{chain.size}"
         for turn, backend in enumerate(service.active):
             found[ElementKey(backends, (vip, number(turn)))] = (address(backend),)
     return found

@@ -1,13 +1,13 @@
 """Published ports by nftables, for hosts without IPVS.
 
     host table     anywhere, bound   published ports (and addresses) -> the ingress namespace
-    ingress table  ports             published port -> the chain for its number of backends
+    ingress table  ports             published port -> its chain, which counts the turns of its N backends
                    backends_N        published port and turn (0..N-1) -> task and target port
                    preserved         ports whose server sees the client's own address
                    connections, received, sent    traffic of each port
 
-Each port and each backend is one element, never a rule or a chain. Only the first packet of a connection
-looks them up; conntrack remembers the result. The counters see every packet.
+Each backend is one element, never a rule. Only the first packet of a connection looks them up; conntrack
+remembers the result. The counters see every packet.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
 from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
 from swarmlet.network.ingress.policy_routing import NftablesReturns, self_test
 from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netfilter.round_robin import Chain, RoundRobinChains
 from swarmlet.network.netfilter.ruletable import (
     ElementKey,
     Elements,
@@ -34,8 +35,6 @@ from swarmlet.network.netfilter.ruletable import (
 from swarmlet.network.traffic import Traffic
 
 TABLE = "swarmlet_ingress"
-CHAINS_MIN = 16
-"""Up to this number of backends, chains exist from the start. Others are added when a port needs them."""
 _PRESERVED = "0x1"
 PROTOCOLS = "{ tcp, udp, sctp }"
 COUNTED = ("connections", "received", "sent")
@@ -85,15 +84,12 @@ def host_elements(forwards: Iterable[Forward]) -> Elements:
 # ---- in the ingress namespace
 
 
-def ingress_rules(
-    link: str, interface: str, own: IPv4Address | None, segment_bytes_max: int, chains: Iterable[int]
-) -> str:
+def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_bytes_max: int) -> str:
     """Balances what the host sent. For `own` and `segment_bytes_max` see `backend`."""
     commands = [
         "add map ip TABLE ports { type inet_proto . inet_service : verdict; }",
         "add set ip TABLE preserved { type inet_proto . inet_service; }",
         *(f"add set ip TABLE {name} {{ type inet_proto . inet_service; counter; }}" for name in COUNTED),
-        *(command for size in sorted(chains) for command in _among(size)),
         "add chain ip TABLE arriving { type nat hook prerouting priority -100; }",
         f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @preserved '
         f"ct mark set {_PRESERVED}",
@@ -118,6 +114,9 @@ def ingress_rules(
         f"add rule ip TABLE pass tcp flags syn tcp option maxseg size set {segment_bytes_max}",
         "add rule ip TABLE pass ct state established,related accept",
         f'add rule ip TABLE pass iifname "{link}" ct status dnat accept',
+        # Tells a server that sees its client's own address that this node has given them up.
+        f'add rule ip TABLE pass iifname "{interface}" ct state new tcp flags & syn == 0 '
+        "reject with tcp reset",
     ]
     if own is not None:
         commands += [
@@ -127,35 +126,40 @@ def ingress_rules(
     return _in_table(*commands)
 
 
-def chain_sizes(most: int) -> frozenset[int]:
-    """The numbers of backends that get a chain, if no port has more than `most`."""
-    size = CHAINS_MIN
-    while size < most:
-        size *= 2
-    return frozenset(range(1, size + 1))
+def ingress_chains() -> RoundRobinChains[str, Forward]:
+    """Returns the chains whose commands follow `ingress_rules`."""
+    return RoundRobinChains(lambda forward: len(forward.targets), _map, _chain)
 
 
-def ingress_elements(forwards: Iterable[Forward]) -> Elements:
+def ingress_elements(forwards: Iterable[tuple[Forward, Chain]]) -> Elements:
     elements: dict[ElementKey, tuple[Word, ...]] = {}
-    for each in forwards:
-        key, size = _key(each), len(each.targets)
+    for each, chain in forwards:
+        key = _key(each)
         elements |= {ElementKey(name, key): () for name in COUNTED}
         if each.preserves_source:
             elements[ElementKey("preserved", key)] = ()
-        if not size:
+        if not chain.size:
             continue
-        elements[ElementKey("ports", key)] = (goto(f"among_{size}"),)
+        elements[ElementKey("ports", key)] = (goto(chain.name),)
         for turn, (target, target_port) in enumerate(each.targets):
-            element = ElementKey(f"backends_{size}", (*key, number(turn)))
+            element = ElementKey(f"backends_{chain.size}", (*key, number(turn)))
             elements[element] = (address(target), port(target_port))
     return elements
 
 
-def _among(size: int) -> Iterable[str]:
-    requested = f"meta l4proto . th dport . numgen inc mod {size}"
-    yield f"add map ip TABLE backends_{size} {{ typeof {requested} : ip daddr . th dport; }}"
-    yield f"add chain ip TABLE among_{size}"
-    yield f"add rule ip TABLE among_{size} dnat ip to {requested} map @backends_{size}"
+def _map(size: int) -> str:
+    return _in_table(f"add map ip TABLE backends_{size} {{ typeof {_turns(size)} : ip daddr . th dport; }}")
+
+
+def _chain(chain: Chain) -> str:
+    return _in_table(
+        f"add chain ip TABLE {chain.name}",
+        f"add rule ip TABLE {chain.name} dnat ip to {_turns(chain.size)} map @backends_{chain.size}",
+    )
+
+
+def _turns(size: int) -> str:
+    return f"meta l4proto . th dport . numgen inc mod {size}"
 
 
 def _key(forward: Forward) -> tuple[Word, Word]:
@@ -183,14 +187,15 @@ class _HostRules:
 
 class _InnerRules:
     def __init__(self) -> None:
-        self._table = RuleTable[str, Forward](TABLE, ingress_elements)
+        self._table = RuleTable[str, tuple[Forward, Chain]](TABLE, ingress_elements)
+        self._chains = ingress_chains()
 
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
-        sizes = chain_sizes(max((len(port.targets) for port in ports.values()), default=0))
-        rules = ingress_rules(LINK_INSIDE, INGRESS_INSIDE, own, segment_bytes_max, sizes)
-        return self._table.write(rules, ports, verify=verify)
+        balanced = self._chains.assign(ports)
+        rules = ingress_rules(LINK_INSIDE, INGRESS_INSIDE, own, segment_bytes_max) + self._chains.commands
+        return self._table.write(rules, balanced, verify=verify)
 
     def traffic(self) -> Mapping[str, Traffic]:
         begun, received, sent = (self._table.counted(name) for name in COUNTED)

@@ -1,0 +1,84 @@
+"""The chains that choose a service's next backend, each with a counter that no other service advances.
+
+nftables counts turns in the rule that has `numgen inc`. Were a rule shared, two services that are called
+alternately would each get the same backend every time. Chains are made in batches and used again, so that a
+change of backends rarely needs a new rule, and never removes one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Mapping
+from typing import Generic, NamedTuple, TypeVar
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+
+
+class Chain(NamedTuple):
+    size: int
+    """The number of backends."""
+    number: int = 1
+
+    @property
+    def name(self) -> str:
+        return f"among_{self.size}" if self.number == 1 else f"among_{self.size}_{self.number}"
+
+
+class RoundRobinChains(Generic[K, V]):
+    """Those of one table, for services of the type V."""
+
+    def __init__(
+        self, size_of: Callable[[V], int], add_map: Callable[[int], str], add_chain: Callable[[Chain], str]
+    ) -> None:
+        """`add_map` returns the command for the map of a number of backends, `add_chain` those of a chain."""
+        self.commands = ""
+        """Adds all maps and chains. It begins with a line break, and grows only at its end."""
+        self._size_of = size_of
+        self._add_map = add_map
+        self._add_chain = add_chain
+        self._made: Counter[int] = Counter()
+        self._free: defaultdict[int, list[Chain]] = defaultdict(list)
+        self._assigned: dict[K, tuple[V, Chain]] = {}
+
+    def assign(self, services: Mapping[K, V]) -> Mapping[K, tuple[V, Chain]]:
+        """Returns all services, each with its chain. One that keeps its number of backends keeps that too."""
+        before, assigned, resized = self._assigned, {}, {}
+        for key, service in services.items():
+            known = before.get(key)
+            if known is not None and known[0] is service:
+                assigned[key] = known
+            elif known is not None and known[1].size == self._size_of(service):
+                assigned[key] = service, known[1]
+            else:
+                resized[key] = self._size_of(service)
+        for key in before.keys() - assigned.keys():
+            _, chain = before[key]
+            if chain.size > 1:
+                self._free[chain.size].append(chain)
+        self._make_room_for(Counter(size for size in resized.values() if size))
+        for key, size in resized.items():
+            # With a single backend there are no turns, so such services share a chain.
+            assigned[key] = services[key], self._free[size].pop() if size > 1 else Chain(size)
+        self._assigned = assigned
+        return assigned
+
+    def _make_room_for(self, needed: Mapping[int, int]) -> None:
+        """Makes chains for so many services of each size. A batch at least doubles the chains of its size."""
+        made = self._made.total()
+        for size, count in sorted(needed.items()):
+            if size == 1:
+                self._make(size, 1 - self._made[size])
+            elif count > len(self._free[size]):
+                self._make(size, max(count - len(self._free[size]), self._made[size]))
+        if self._made.total() > made:
+            # One backend more or less may come next.
+            for size in sorted({size + step for size in needed for step in (-1, 1)} - {0, *self._made}):
+                self._make(size, 1)
+
+    def _make(self, size: int, count: int) -> None:
+        chains = [Chain(size, self._made[size] + number) for number in range(1, count + 1)]
+        commands = [] if self._made[size] else [self._add_map(size)]
+        self.commands += "".join(f"\n{each}" for each in (*commands, *map(self._add_chain, chains)))
+        self._made[size] += count
+        self._free[size][:0] = reversed(chains)
