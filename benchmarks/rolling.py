@@ -1,7 +1,7 @@
 """Requests that fail while a service of six replicas is updated, two at a time, under constant load.
 
 First a series of updates in peace, then one in whose middle the leader loses power. The
-load goes to the published port of every node; in the second part the node that will be
+load goes to the published port of every node, on kept connections. In the second part the node that will be
 killed is left out just before, and its tasks' own requests are what a power failure
 costs: the requests of all other clients must not fail.
 """
@@ -115,6 +115,7 @@ async def _with_kills(
 def _print_figures(report: Report, when: str, outcome: Outcome, rate: float) -> None:
     report.figure(f"requests at {rate:g}/s, {when}", outcome.total, at_least=1)
     report.figure(f"failed, {when}", outcome.failed, at_most=0)
+    report.figure(f"repeated on a new connection, {when}", outcome.repeated)
     report.figure(f"latency p99, {when}", outcome.latency(0.99), unit="s")
     for example_of_failure in outcome.examples:
         report.rows.append(("  failed request", example_of_failure, "", ""))
@@ -126,7 +127,7 @@ def main() -> int:
     parser.add_argument("--leader-kills", type=int, default=1, help="updates in whose middle the leader dies")
     parser.add_argument("--daemon-only", action="store_true", help="the leader's tasks outlive it")
     parser.add_argument("--rate", type=float, default=210.0, help="requests per second over all nodes")
-    parser.add_argument("--keep-alive", action="store_true")
+    parser.add_argument("--keep-alive", action=argparse.BooleanOptionalAction, default=True)
     return run("rolling", measure, parser)
 
 

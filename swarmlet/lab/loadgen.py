@@ -33,6 +33,8 @@ class Outcome:
     ok: int = 0
     failures: Counter[str] = field(default_factory=Counter)
     """How many requests failed for each reason."""
+    repeated: int = 0
+    """How many were sent a second time, because their kept connection ended without an answer."""
     latencies_seconds: list[float] = field(default_factory=list)
     """For successful requests, counted from the time when each was due."""
     bodies: Counter[str] = field(default_factory=Counter)
@@ -66,7 +68,7 @@ class LoadGenerator:
 
     Each request uses a connection of its own, or with `keep_alive` one of those kept
     per target; a kept connection that the server closed before it saw the request is
-    replaced once, as every HTTP client does. A request that is not answered within
+    replaced once, as browsers do. A request that is not answered within
     `timeout` seconds, or a tenth more, has failed. Time in which this process had no CPU does not
     count: it could neither send nor read.
     """
@@ -78,7 +80,7 @@ class LoadGenerator:
         if not targets or rate <= 0:
             raise ValueError("a load needs targets and a positive rate")
         self.outcome = Outcome()
-        self._targets = [_Target(url, keep_alive) for url in targets]
+        self._targets = [_Target(url, keep_alive, self.outcome) for url in targets]
         self._used = list(self._targets)
         self._rate = rate
         self._timeout = timeout
@@ -201,7 +203,7 @@ async def fetch(url: str, *, timeout: float = 5.0) -> Outcome:
 class _Target:
     """One URL and, with keep-alive, its idle connections."""
 
-    def __init__(self, url: str, keep_alive: bool) -> None:
+    def __init__(self, url: str, keep_alive: bool, outcome: Outcome) -> None:
         parts = urlsplit(url)
         if parts.scheme not in _PORTS or not parts.hostname:
             raise ValueError(f"not an http URL: {url}")
@@ -212,6 +214,7 @@ class _Target:
         self._tls = _unverified_tls() if parts.scheme == "https" else None
         self._server_name = parts.username if self._tls else None
         self._keep_alive = keep_alive
+        self._outcome = outcome
         self._idle: list[_Connection] = []
         connection = "keep-alive" if keep_alive else "close"
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
@@ -226,10 +229,13 @@ class _Target:
 
     async def get(self) -> bytes:
         """The body of the answer; raises RequestFailed."""
+        while self._idle and self._idle[-1].is_lost:
+            self._idle.pop()
         if self._idle:
-            # If it was closed while idle, the server has not seen the request: a new connection may send it.
+            # The server may close it while the request is on its way. A GET may be repeated then.
             with contextlib.suppress(_NothingRead):
                 return await self._exchange(self._idle.pop())
+            self._outcome.repeated += 1
         loop = asyncio.get_running_loop()
         try:
             _, connection = await loop.create_connection(
@@ -286,7 +292,7 @@ class _Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._received = b""
-        self._lost = False
+        self.is_lost = False
         self._response: asyncio.Future[_Response] | None = None
 
     async def exchange(self, request: bytes) -> _Response:
@@ -295,7 +301,7 @@ class _Connection(asyncio.Protocol):
         Raises _NothingRead or RequestFailed when the connection ends before the answer does.
         """
         assert self._transport is not None
-        if self._lost:
+        if self.is_lost:
             raise _NothingRead("closed without an answer")
         self._received = b""
         self._response = asyncio.get_running_loop().create_future()
@@ -318,7 +324,7 @@ class _Connection(asyncio.Protocol):
             self._end(response)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._lost = True
+        self.is_lost = True
         if not self._received:
             reason = f"read: {getattr(exc, 'strerror', None) or exc}" if exc else "closed without an answer"
             self._end(error=_NothingRead(reason))

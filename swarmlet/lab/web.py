@@ -13,8 +13,8 @@ import sys
 
 class Hello(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    # Head and body leave in one packet each; waiting for an answer between them costs 40 ms.
-    disable_nagle_algorithm = True
+    # Head and body leave in one packet, so a stop never cuts an answer in two.
+    wbufsize = -1
 
     def do_GET(self) -> None:
         version = os.environ.get("VERSION", "1")
