@@ -484,6 +484,8 @@ class Agent:
 
     def _take_session_info(self, info: pb.SessionInfo) -> None:
         self._known_address = info.node.status.addr
+        if info.node.status.returned_at != self._worker.returned_at:
+            self._reachability.note_own_return()
         self._worker.returned_at = info.node.status.returned_at
         self.is_announced = info.node.description.departure == self._departure
         self._period_seconds = info.heartbeat_period_ns / 1e9

@@ -23,6 +23,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import DATA_PATH_IGNORED, ENGINE_DRIVER, ENGINE_IPAM_DRIVER
 from swarmlet.network.attachments import Attachments
 from swarmlet.network.balancer.factory import AUTO
+from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
@@ -40,7 +41,6 @@ from swarmlet.network.plugin.ipam import install_spec, remove_spec
 from swarmlet.network.plugin.server import DIRECTORY, IPAM_DRIVER, DockerPlugin
 from swarmlet.network.proxy.port_probes import merge_after_repair, needs_another_probe
 from swarmlet.network.proxy.server import PortProxy
-from swarmlet.network.reachability import NodePath
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
 from swarmlet.network.table import EndpointTable
@@ -304,6 +304,10 @@ class KernelDataplane:
                 sources.setdefault(network_id, Source(sandbox.run, address))
         return await self._path_probes.probe(table, sources, paths)
 
+    async def repair_names(self) -> None:
+        """Leads the containers' DNS queries to this process again."""
+        await self._sandboxes.repair_names()
+
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""
         await self._reconciler.clear()
@@ -313,6 +317,7 @@ class KernelDataplane:
     async def rest(self) -> None:
         """Stops the repairs: from here on, changes are made by a successor."""
         await self._background.cancel()
+        await self._reconciler.resets.close()
 
     async def close(self) -> None:
         await self.rest()

@@ -1,7 +1,7 @@
 """Answers DNS queries of this node's containers while there is no daemon, from what the last daemon knew.
 
-`node.dns_fallback` runs it when the daemon has ended. The rest of the cluster's networks is in the kernel,
-and stays as it is.
+`node.dns_fallback` runs it when the daemon has ended or hangs. The rest of the cluster's networks is in the
+kernel, and stays as it is.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def stand_in(
                 by_path[joined.sandbox] = _container(joined, responder, upstream)
             by_path[joined.sandbox].admit(joined.network_id, joined.ip, joined.ip6)
     containers = list(by_path.values())
-    log.info("the daemon has ended, answering DNS queries in its place", containers=len(containers))
+    log.info("the daemon is silent, answering DNS queries in its place", containers=len(containers))
     await asyncio.gather(*map(_open, containers))
     answers()
     while containers and not is_relieved():

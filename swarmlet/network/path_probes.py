@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotFound
+from swarmlet.network.connections.rules import NodePath, is_probed
 from swarmlet.network.diagnostics.probes import echo_socket, ping
-from swarmlet.network.reachability import NodePath
-from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
+from swarmlet.network.table import EndpointTable, ServiceReader
 
 WAITS_SECONDS = (0.08,) * 15
 """After each request to a node that has not answered yet.
@@ -81,7 +81,7 @@ def _serving_tasks(service: pb.ServiceEndpoints) -> list[tuple[tuple[str, str], 
     return [
         ((place.network_id, task.node_id), IPv4Address(text.partition("/")[0]))
         for task in service.endpoints
-        if task.state in SERVING
+        if is_probed(task)
         for place in task.networks
         for text in place.addresses
         if ":" not in text

@@ -5,24 +5,25 @@ nodes all the time. The tasks behind a path that stays silent are marked as unre
 which routers, balancers, names and the proxy all follow. Probes are answered by the other node's kernel, so a
 node counts as reachable while only its daemon is down.
 
-The model is Envoy's outlier detection: a path that keeps failing is ejected for longer each time, and a
-service whose tasks are all unreachable keeps them.
+The model is Envoy's outlier detection: a path that keeps failing is ejected for longer each time. This module
+measures the silence of paths; `connections.rules` says what it means for each task and its connections.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 import structlog
 
 from swarmlet.api import networks, pb
-from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
+from swarmlet.network.connections.rules import NodePath, Silence, is_probed, judge, paths_of
+from swarmlet.network.table import EndpointTable, ServiceReader, Verdicts
 from swarmlet.util.task_set import TaskSet
 
 ROUND_SECONDS: Final = 0.5
@@ -40,22 +41,18 @@ FORGET_SECONDS: Final = 300.0
 REPORT_SECONDS: Final = 10.0
 """How long a path must have been failing before the managers are told."""
 REPORTS_MAX: Final = 64
+STALL_SECONDS: Final = 3.0
+"""If this process has stood still for so long, its whole host may have, unnoticed by its probes."""
 
 log = structlog.get_logger(__name__)
-
-
-class NodePath(NamedTuple):
-    """The way to another node. Encrypted networks have their own, since firewalls treat ESP separately."""
-
-    node_id: str
-    encrypted: bool = False
 
 
 Probe = Callable[
     [EndpointTable, Sequence[NodePath], Collection[NodePath]], Awaitable[Mapping[NodePath, bool]]
 ]
-"""Returns whether each path answers, for those that it has a way to probe. Also gets the ejected paths.
+"""Returns whether each path answers, for those that it has a way to probe.
 
+Also gets those of the paths that are ejected, or lead to a node that is Down.
 It gives up on a path only after so many attempts that a lossy link does not explain the silence.
 """
 
@@ -67,6 +64,10 @@ class _Failures:
     ejections: int
     failing_since: float
     failed_at: float
+    silent_from: int
+    """The round of the first probe in a row without an answer."""
+    silence: Silence = Silence.SHORT
+    """As of the last probe without an answer."""
     answers_since: float | None = None
     is_ejected: bool = True
     is_reported: bool = False
@@ -75,10 +76,18 @@ class _Failures:
     def probation_seconds(self) -> float:
         return PROBATION_SECONDS[min(self.ejections, len(PROBATION_SECONDS)) - 1]
 
-    def fail(self, now: float) -> None:
-        if self.answers_since is not None and now < self.answers_since:
-            # A later probe has overtaken this one.
-            return
+    def fail(self, now: float, began_in: int, ended_in: int) -> None:
+        """Records a probe without an answer, and the rounds in which it began and ended.
+
+        Silence is counted in rounds. They take longer on a node that is starved of processor time, so it does
+        not take its own stalls for the silence of others.
+        """
+        if self.answers_since is not None:
+            if now < self.answers_since:
+                # A later probe has overtaken this one.
+                return
+            self.silent_from, self.silence = began_in, Silence.SHORT
+        self.silence = self.silence.after((ended_in - self.silent_from) * ROUND_SECONDS)
         if not self.is_ejected:
             self.ejections += 1
             self.is_ejected, self.failing_since = True, now
@@ -91,16 +100,11 @@ class _Failures:
         if now - self.answers_since >= self.probation_seconds:
             self.is_ejected = self.is_reported = False
 
-    def suspend(self, now: float) -> None:
-        """Drops the verdict on a path that is not probed, as to a node that is Down. A probation stays."""
+    def suspend(self, now: float, in_round: int) -> None:
+        """Drops the verdict on a path that is not probed. A probation stays."""
         self.is_ejected &= self.probation_seconds > 0
         self.failing_since, self.answers_since, self.is_reported = now, None, False
-
-
-class _Ejected(NamedTuple):
-    paths: frozenset[NodePath] = frozenset()
-    silent: frozenset[NodePath] = frozenset()
-    """Those of `paths` that did not answer their last probe. The others are on probation."""
+        self.silent_from, self.silence = in_round, Silence.SHORT
 
 
 class Reachability:
@@ -116,9 +120,14 @@ class Reachability:
         self._to_idle_nodes = _Turns(node_id, IDLE_PROBES_MAX)
         self._listed: EndpointTable | None = None
         """The table whose paths these two have."""
+        self._down: set[str] = set()
+        """The ids of its nodes that the leader has marked as Down."""
+        self._absence_reader = ServiceReader(lambda each: {t.node_id for t in each.endpoints if t.absence})
         self._failures: dict[NodePath, _Failures] = {}
-        self._ejected = _Ejected()
-        self._marker = ServiceReader(partial(_marked, self._encrypted, self._ejected))
+        self._round = 0
+        self._ejected: Mapping[NodePath, Silence] = {}
+        self._returns: Counter[str] = Counter()
+        self._marker = ServiceReader(partial(judge, self._encrypted, self._ejected))
         self.table: EndpointTable | None = None
         """The newest table, with the tasks behind ejected paths marked."""
         self.broken_paths: Sequence[pb.BrokenPath] = []
@@ -126,8 +135,9 @@ class Reachability:
 
     @property
     def unreachable(self) -> frozenset[str]:
-        """The ids of the nodes whose tasks this one avoids."""
-        return frozenset(path.node_id for path in self._ejected.paths if path in self._to_tasks.paths)
+        """The ids of the nodes whose tasks this one avoids, although they are not known to be Down."""
+        avoided = (path for path in self._ejected if path in self._to_tasks.paths)
+        return frozenset(path.node_id for path in avoided if path.node_id not in self._down)
 
     def update(self, table: EndpointTable) -> EndpointTable:
         """Records the leader's table, and returns it with the unreachable tasks marked."""
@@ -136,9 +146,13 @@ class Reachability:
         if encrypted != self._encrypted:
             self._encrypted = encrypted
             self._path_reader = ServiceReader(partial(_paths_to, encrypted))
-            self._marker = ServiceReader(partial(_marked, encrypted, self._ejected))
-        self.table = self._mark() if self._ejected.paths else table
+            self._marker = ServiceReader(partial(judge, encrypted, self._ejected))
+        self.table = self._mark()
         return self.table
+
+    def note_own_return(self) -> None:
+        """Records that other nodes may have found this one silent, and reset their ends of connections."""
+        self._returns[self._node_id] += 1
 
     def restore(self, table: EndpointTable) -> EndpointTable:
         """As `update`, for a table that an earlier daemon saved: its marks hold until the nodes answer."""
@@ -146,9 +160,9 @@ class Reachability:
         now = asyncio.get_running_loop().time()
         for service in table.services:
             for task in service.endpoints:
-                if task.state == pb.ENDPOINT_STATE_UNREACHABLE:
-                    for path in _paths_of(self._encrypted, task):
-                        self._failures[path] = _Failures(1, now, now)
+                if task.state in (pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST) and not task.absence:
+                    for path in paths_of(self._encrypted, task):
+                        self._failures[path] = _Failures(1, now, now, self._round)
         self._follow_failures()
         return self.table or table
 
@@ -163,10 +177,11 @@ class Reachability:
         """Probes until cancelled. Calls `reroute` if `table` changes, and `report` if `broken_paths` do."""
 
         async def one_round(table: EndpointTable, paths: Sequence[NodePath]) -> None:
-            began = asyncio.get_running_loop().time()
+            began, began_in = loop.time(), self._round
             try:
-                answers = await probe(table, paths, self._ejected.paths)
-                self._record(paths, answers, began, is_cut_off=is_cut_off())
+                suspected = {path for path in paths if path in self._ejected or path.node_id in self._down}
+                answers = await probe(table, paths, suspected)
+                self._record(paths, answers, began, began_in, is_cut_off=is_cut_off())
                 if self._follow_reports():
                     report()
                 if self._follow_failures():
@@ -177,12 +192,17 @@ class Reachability:
                 # A defect must not end the probes.
                 log.exception("cannot follow which nodes answer")
 
+        loop = asyncio.get_running_loop()
         rounds = TaskSet()
         try:
             while True:
+                slept_at = loop.time()
                 await asyncio.sleep(ROUND_SECONDS)
+                if loop.time() - slept_at >= STALL_SECONDS:
+                    self.note_own_return()
                 if self.table is None or len(rounds.tasks) >= ROUNDS_MAX:
                     continue
+                self._round += 1
                 self._list_paths()
                 paths = [*self._to_tasks.next(), *self._to_idle_nodes.next()]
                 if paths or self._failures:
@@ -196,7 +216,9 @@ class Reachability:
             return
         self._listed = table
         to_tasks = set[NodePath]().union(*self._path_reader.read(table.services))
-        to_nodes = {NodePath(node.node_id) for node in table.nodes.values() if not node.is_down}
+        to_nodes = set(map(NodePath, table.nodes))
+        self._down = {node.node_id for node in table.nodes.values() if node.is_down}
+        self._down.update(*self._absence_reader.read(table.services))
         self._to_tasks.use(to_tasks)
         self._to_idle_nodes.use(to_nodes - to_tasks)
 
@@ -204,26 +226,38 @@ class Reachability:
         return path in self._to_tasks.paths or path in self._to_idle_nodes.paths
 
     def _record(
-        self, probed: Collection[NodePath], answers: Mapping[NodePath, bool], now: float, *, is_cut_off: bool
+        self,
+        probed: Collection[NodePath],
+        answers: Mapping[NodePath, bool],
+        now: float,
+        began_in: int,
+        *,
+        is_cut_off: bool,
     ) -> None:
         for path, has_answered in answers.items():
             if not self._is_listed(path):
-                # Its node has been marked as down while it was probed.
+                # It has left the table while it was probed.
                 continue
             if not has_answered:
-                self._failures.setdefault(path, _Failures(1, now, now)).fail(now)
+                self._failures.setdefault(path, _Failures(1, now, now, began_in)).fail(
+                    now, began_in, self._round
+                )
             elif path in self._failures:
+                if self._failures[path].answers_since is None:
+                    self._returns[path.node_id] += 1
                 self._failures[path].answer(now)
         without_verdict = set(probed) - answers.keys()
         for path, failures in list(self._failures.items()):
             if now - failures.failed_at > FORGET_SECONDS:
                 del self._failures[path]
             elif not self._is_listed(path):
-                failures.suspend(now)
+                failures.suspend(now, self._round)
             elif path in without_verdict:
                 # No probe could ever end a probation.
-                failures.suspend(now)
+                failures.suspend(now, self._round)
                 failures.is_ejected = False
+            elif path.node_id in self._down:
+                failures.failing_since, failures.is_reported = now, False
             elif is_cut_off:
                 # This node may be the one that is away, which the managers know already.
                 failures.failing_since = now
@@ -236,22 +270,35 @@ class Reachability:
         return self.broken_paths != before
 
     def _follow_failures(self) -> bool:
-        """Updates `table`. Returns whether its marks have changed."""
-        paths = frozenset(path for path, failures in self._failures.items() if failures.is_ejected)
-        ejected = _Ejected(paths, frozenset(p for p in paths if self._failures[p].answers_since is None))
-        if ejected == self._ejected:
+        """Updates `table`. Returns whether its marks or verdicts have changed."""
+        ejected = {
+            path: failures.silence if failures.answers_since is None else Silence.PROBATION
+            for path, failures in self._failures.items()
+            if failures.is_ejected
+        }
+        before = self.table or EndpointTable()
+        if ejected != self._ejected:
+            if lost := ejected.keys() - self._ejected.keys():
+                log.warning("nodes do not answer, avoiding their tasks", nodes=_node_ids(lost))
+            if back := self._ejected.keys() - ejected.keys():
+                log.info("nodes answer again, or have left", nodes=_node_ids(back))
+            self._ejected = ejected
+            self._marker = ServiceReader(partial(judge, self._encrypted, ejected))
+        elif self._returns == Counter(before.verdicts.returns):
             return False
-        if lost := ejected.paths - self._ejected.paths:
-            log.warning("nodes do not answer, avoiding their tasks", nodes=_node_ids(lost))
-        if back := self._ejected.paths - ejected.paths:
-            log.info("nodes answer again, or are known to be down", nodes=_node_ids(back))
-        self._ejected = ejected
-        self._marker = ServiceReader(partial(_marked, self._encrypted, ejected))
-        before, self.table = self.table, self._mark()
-        return before is None or list(before.services) != self.table.services
+        self.table = self._mark()
+        return (list(before.services), before.verdicts) != (self.table.services, self.table.verdicts)
 
     def _mark(self) -> EndpointTable:
-        return replace(self._received, services=self._marker.read(self._received.services))
+        judged = self._marker.read(self._received.services)
+        final = (path for path, silence in self._ejected.items() if silence is Silence.FINAL)
+        verdicts = Verdicts(
+            lost_servers=frozenset(task_id for each in judged for task_id in each.lost_servers),
+            lost_callers=frozenset(task_id for each in judged for task_id in each.lost_callers)
+            | {path.node_id for path in final if not path.encrypted},
+            returns=dict(self._returns),
+        )
+        return replace(self._received, services=[each.service for each in judged], verdicts=verdicts)
 
 
 class _Turns:
@@ -283,7 +330,7 @@ def task_ports(table: EndpointTable, node_ids: Collection[str]) -> Mapping[str, 
         endpoint.node_id: address
         for service in table.services
         for endpoint in service.endpoints
-        if endpoint.node_id in node_ids and endpoint.state in SERVING
+        if endpoint.node_id in node_ids and is_probed(endpoint)
         for address in endpoint.addresses
         if address.protocol == pb.PORT_PROTOCOL_TCP
     }
@@ -293,39 +340,5 @@ def _node_ids(paths: Collection[NodePath]) -> list[str]:
     return sorted({path.node_id for path in paths})
 
 
-def _paths_of(encrypted: Mapping[str, bool], task: pb.TaskEndpoint) -> set[NodePath]:
-    """Returns the paths over which requests from this node reach the task."""
-    kinds = {encrypted[place.network_id] for place in task.networks if place.network_id in encrypted}
-    return {NodePath(task.node_id, kind) for kind in kinds or (False,)}
-
-
 def _paths_to(encrypted: Mapping[str, bool], service: pb.ServiceEndpoints) -> set[NodePath]:
-    serving = (task for task in service.endpoints if task.state in SERVING)
-    return {path for task in serving for path in _paths_of(encrypted, task)}
-
-
-def _marked(
-    encrypted: Mapping[str, bool], ejected: _Ejected, service: pb.ServiceEndpoints
-) -> pb.ServiceEndpoints:
-    """Returns the service with its tasks behind ejected paths marked, and no others; itself if they are.
-
-    A service that would have no task left keeps those on probation. If there are none, it keeps all its
-    tasks: that is no worse, and the probes may be wrong.
-    """
-    serving = {
-        index: _paths_of(encrypted, task)
-        for index, task in enumerate(service.endpoints)
-        if task.state in SERVING
-    }
-    used = (
-        {index for index, paths in serving.items() if paths.isdisjoint(ejected.paths)}
-        or {index for index, paths in serving.items() if paths.isdisjoint(ejected.silent)}
-        or serving.keys()
-    )
-    marked = service
-    for index in serving:
-        state = pb.ENDPOINT_STATE_ACTIVE if index in used else pb.ENDPOINT_STATE_UNREACHABLE
-        if state != service.endpoints[index].state:
-            marked = deepcopy(service) if marked is service else marked
-            marked.endpoints[index].state = state
-    return marked
+    return {path for task in service.endpoints if is_probed(task) for path in paths_of(encrypted, task)}

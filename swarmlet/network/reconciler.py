@@ -15,6 +15,7 @@ import structlog
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.attachments import Attachments, Endpoint
+from swarmlet.network.connections.resets import Holder, Resets
 from swarmlet.network.desired_state import DesiredState, Reader
 from swarmlet.network.diagnostics.report import Drift
 from swarmlet.network.dns.names import NameTable
@@ -73,6 +74,7 @@ class Reconciler:
         self._reader = Reader(without_ipv6=not balances_ipv6)
         self._taken_up: EndpointTable | None = None
         """The table that the kernel matches, as far as is known."""
+        self.resets = Resets(node_id)
         self._table_synced = asyncio.Event()
         self._syncing = asyncio.Lock()
 
@@ -83,6 +85,7 @@ class Reconciler:
 
     async def remember(self, table: EndpointTable) -> None:
         """Answers names from a predecessor's last table until there is a newer one."""
+        self.resets.table = table
         self._sandboxes.answer((await asyncio.to_thread(self._read, table)).names)
 
     async def sync(self, *, verify: bool, faults: Drift | None = None) -> None:
@@ -98,6 +101,7 @@ class Reconciler:
             began = time.perf_counter()
             matched = self._taken_up is table
             self._taken_up = None
+            ending = await self.resets.find(table, self._holders(table))
             desired = self._sandboxes.intended
             if desired is None or desired.table is not table:
                 desired = self._sandboxes.intended = await asyncio.to_thread(self._read, table)
@@ -116,6 +120,7 @@ class Reconciler:
                 asyncio.gather(self._ports.sync(table, verify=verify), return_exceptions=True),
                 self._sync_containers(desired.names, {spec.network_id for spec in specs}, verify=verify),
             )
+            await self.resets.end(ending)
             published = ports if isinstance(ports, BaseException) else {"published_port": ports}
             for callers, outcome in (*containers, ({}, published)):
                 if isinstance(outcome, SwarmletError | OSError):
@@ -150,12 +155,20 @@ class Reconciler:
         """Takes everything out of the kernel."""
         async with self._syncing:
             self.table = self.in_overlays = self._taken_up = self._sandboxes.intended = None
+            self.resets.table = None
+            await self.resets.close()
             self.networks.clear()
             for joined in self._attachments.all():
                 await self._sandboxes.exit(joined)
             await self._attachments.remove([joined.endpoint for joined in self._attachments.all()])
             await self._ports.remove()
             await self._overlays.sync(())
+
+    def _holders(self, table: EndpointTable) -> list[Holder]:
+        holders = [Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.opened()]
+        if self._ports.namespace is not None:
+            holders.append(Holder(self._ports.run, [table.ingress_id]))
+        return holders
 
     async def _sync_containers(self, names: NameTable, networks: set[str], *, verify: bool) -> list[Synced]:
         containers = await self._sandboxes.sync(verify=verify)

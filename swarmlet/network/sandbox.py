@@ -189,6 +189,10 @@ class Sandbox:
             raise NotFound(f"the network namespace {self.path} is not open")
         return await namespace.run(work)
 
+    async def repair_names(self) -> None:
+        """Leads DNS queries to this process again. Raises as `run`, and FailedPrecondition."""
+        await self.run(self._names.repair)
+
     async def called(self) -> Mapping[Address, Traffic]:
         """The container's traffic to services, by virtual IP, since this was last read, or since `open`.
 

@@ -41,6 +41,7 @@ AT_ONCE_MAX = 4
 
 log = structlog.get_logger(__name__)
 
+S = TypeVar("S")
 T = TypeVar("T")
 
 
@@ -129,13 +130,17 @@ class Sandboxes:
     async def sync(self, *, verify: bool) -> list[Synced]:
         """Makes service addresses in all containers as intended."""
         sandboxes = self.opened()
-        sync_one = _limited(partial(self._sync_one, verify=verify))
+        sync_one = limited(partial(self._sync_one, verify=verify))
         outcomes = await asyncio.gather(*map(sync_one, sandboxes), return_exceptions=True)
         return [
             (dict(sandbox.callers), outcome)
             for sandbox, outcome in zip(sandboxes, outcomes, strict=True)
             if not isinstance(outcome, SwarmletError | OSError) or is_sandbox(sandbox.path)
         ]
+
+    async def repair_names(self) -> None:
+        """Leads DNS queries to this process again. What fails is left to the next check for repairs."""
+        await asyncio.gather(*map(limited(Sandbox.repair_names), self.opened()), return_exceptions=True)
 
     async def wait_for_connections(self) -> None:
         """Returns when the draining tasks on this node have no connections, or DRAIN_SECONDS have passed.
@@ -238,7 +243,7 @@ class VipTraffic:
     ) -> Mapping[tuple[str, str], Traffic]:
         """Totals by `AtAddress`, of existing services that had traffic."""
         requested = [sandbox for sandbox in sandboxes if sandbox.is_open]
-        responses = await asyncio.gather(*map(_limited(_called), requested))
+        responses = await asyncio.gather(*map(limited(_called), requested))
         if not self._totals and not any(responses):
             # Always so with a balancer that has no counters.
             return {}
@@ -253,11 +258,11 @@ class VipTraffic:
         return self._totals
 
 
-def _limited(work: Callable[[Sandbox], Awaitable[T]]) -> Callable[[Sandbox], Awaitable[T]]:
+def limited(work: Callable[[S], Awaitable[T]]) -> Callable[[S], Awaitable[T]]:
     """Returns `work`, limited to AT_ONCE_MAX concurrent calls."""
     turns = asyncio.Semaphore(AT_ONCE_MAX)
 
-    async def in_turn(sandbox: Sandbox) -> T:
+    async def in_turn(sandbox: S) -> T:
         async with turns:
             return await work(sandbox)
 

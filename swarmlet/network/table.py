@@ -11,10 +11,22 @@ from swarmlet.rules.port_targets import ipv6_address
 
 T = TypeVar("T")
 
-SERVING = (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_UNREACHABLE)
+SERVING = (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST)
 """The states of the tasks that the leader wants requests to go to."""
 KEEPS_CONNECTIONS = (pb.ENDPOINT_STATE_DRAINING, pb.ENDPOINT_STATE_UNREACHABLE)
 """The states of the tasks that get no new connections, and keep those that they have."""
+
+
+@dataclass(frozen=True)
+class Verdicts:
+    """What this node's own probes mean for its open connections. See `network.connections.rules`."""
+
+    lost_servers: frozenset[str] = frozenset()
+    """The ids of the tasks to which connections are to be reset."""
+    lost_callers: frozenset[str] = frozenset()
+    """The ids of the tasks, and of the nodes with their published ports, from which they are to be reset."""
+    returns: Mapping[str, int] = field(default_factory=dict)
+    """How often each node has come back after a silence. This node's own id stands for all others."""
 
 
 @dataclass(frozen=True)
@@ -36,6 +48,8 @@ class EndpointTable:
     """The keys of encrypted networks; None: not known (yet). Never stored on disk."""
     publish_ipv6: bool = False
     """Whether ports that are published on all addresses are published on those of IPv6 too."""
+    verdicts: Verdicts = Verdicts()
+    """Added by the node itself. Never stored on disk."""
 
     @property
     def ingress_id(self) -> str:

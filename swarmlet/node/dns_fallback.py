@@ -1,8 +1,9 @@
-"""The DNS fallback: a small process that outlives the daemon and then serves the containers' queries.
+"""The DNS fallback: a small process that serves the containers' queries once the daemon has ended or hangs.
 
 Traffic between containers is the kernel's and needs no daemon, but DNS does. The DNS fallback reads what
 the daemon has saved: which containers are on which network, and the endpoint table. The next daemon
-starts a DNS fallback of its own, redirects DNS to itself again, and then tells this one to exit.
+starts a DNS fallback of its own, redirects DNS to itself again, and then tells this one to exit. So does a
+daemon that was only frozen.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ from pathlib import Path
 # be installed, so those names have to stay.
 
 TAKE_OVER_TIMEOUT_SECONDS = 10.0
+HEARTBEAT_SECONDS = 0.5
+MISSED_HEARTBEATS = 3
+"""So that names resolve again before a resolver's second attempt, which comes after 2.5 to 5 s."""
 
+_STDIN, _READ_BYTES = 0, 1 << 16
 _PID_FILE = "deputy"
 """Names the DNS fallback that answers. One that finds another's id there, or no file, exits."""
 
@@ -45,6 +50,23 @@ class DnsFallback:
                     stderr=log,
                     start_new_session=True,
                 )
+            assert self._process.stdin is not None
+            os.set_blocking(self._process.stdin.fileno(), False)
+
+    def heartbeat(self) -> bool:
+        """Tells the DNS fallback that the daemon runs. Never blocks.
+
+        Returns True, once, if the DNS fallback has taken over meanwhile, or has ended.
+        """
+        process = self._process
+        if process is None or process.stdin is None or process.stdout is None or process.stdout.closed:
+            return False
+        with suppress(OSError):
+            os.write(process.stdin.fileno(), b".")
+        if not _is_readable(process.stdout.fileno(), 0):
+            return False
+        process.stdout.close()
+        return True
 
     def stop_predecessor(self) -> None:
         """Makes the DNS fallback of an earlier daemon exit. Call it once DNS is redirected to this one."""
@@ -61,9 +83,8 @@ class DnsFallback:
         if process is not None and process.stdin is not None and process.stdout is not None:
             process.stdin.close()
             # The DNS fallback writes nothing to its standard output, and closes it once it answers.
-            response = select.poll()
-            response.register(process.stdout, select.POLLIN)
-            response.poll(TAKE_OVER_TIMEOUT_SECONDS * 1000)
+            if not process.stdout.closed:
+                _is_readable(process.stdout.fileno(), TAKE_OVER_TIMEOUT_SECONDS)
             process.stdout.close()
             # It is meant to outlive us.
             process.returncode = 0
@@ -73,7 +94,7 @@ def main() -> None:
     attachments, endpoints = map(Path, sys.argv[1:])
     pid_file = attachments.with_name(_PID_FILE)
     own = f"{os.getpid()}\n"
-    sys.stdin.buffer.read()
+    _wait_for_silence()
 
     import asyncio
 
@@ -97,8 +118,26 @@ def main() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC), sys.stdout.fileno())
 
     table = TableFile(endpoints, BOOT_ID.read_text().strip()).load()
+    if _is_readable(_STDIN, 0) and os.read(_STDIN, _READ_BYTES):
+        # The daemon was only slow. Begin anew, without the memory of all these imports.
+        os.execv(sys.executable, sys.orig_argv)
     if table is not None:
         asyncio.run(stand_in(attachments, table, answers=announce_ready, is_relieved=is_relieved))
+
+
+def _wait_for_silence() -> None:
+    """Returns when the daemon has ended, or its heartbeats have. A pause of the whole host counts as one."""
+    _is_readable(_STDIN, None)
+    while os.read(_STDIN, _READ_BYTES):
+        if not any(_is_readable(_STDIN, HEARTBEAT_SECONDS) for _ in range(MISSED_HEARTBEATS)):
+            return
+
+
+def _is_readable(descriptor: int, seconds: float | None) -> bool:
+    """Waits for data, or for the end of a pipe."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(None if seconds is None else seconds * 1000))
 
 
 if __name__ == "__main__":

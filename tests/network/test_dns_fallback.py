@@ -101,6 +101,25 @@ def test_names_are_answered_from_the_daemons_end_until_the_next_one_relieves_the
     assert container.run(lambda: resolve("web")) is None
 
 
+def test_names_are_answered_while_the_daemon_is_frozen_and_it_learns_of_that_once(
+    notes: tuple[Path, Path], container: Host
+) -> None:
+    daemon = DnsFallback(*notes)
+    daemon.keep()
+    assert not daemon.heartbeat()
+
+    while (found := container.run(lambda: resolve("web"))) is None:
+        pass
+
+    assert found == ["10.0.1.2"]
+    while not daemon.heartbeat():
+        pass
+    assert not daemon.heartbeat()
+    daemon.stop_predecessor()
+    assert daemon._process.wait(TIMEOUT_SECONDS) == 0
+    daemon._process.stdin.close()
+
+
 def test_daemons_that_crash_in_a_row_leave_one_fallback(notes: tuple[Path, Path], container: Host) -> None:
     with started(notes) as first, started(notes) as second:
         end_daemon_of(first)

@@ -60,6 +60,8 @@ class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Endpoin
     """Packets reach it; no balancer and no name leads to it."""
     ENDPOINT_STATE_UNREACHABLE: _EndpointState.ValueType  # 3
     """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
+    ENDPOINT_STATE_LOST: _EndpointState.ValueType  # 4
+    """An unreachable one whose connections this node has given up. Never sent either."""
 
 class EndpointState(_EndpointState, metaclass=_EndpointStateEnumTypeWrapper): ...
 
@@ -70,7 +72,35 @@ ENDPOINT_STATE_STARTING: EndpointState.ValueType  # 2
 """Packets reach it; no balancer and no name leads to it."""
 ENDPOINT_STATE_UNREACHABLE: EndpointState.ValueType  # 3
 """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
+ENDPOINT_STATE_LOST: EndpointState.ValueType  # 4
+"""An unreachable one whose connections this node has given up. Never sent either."""
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
+
+class _Absence:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AbsenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Absence.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ABSENCE_NONE: _Absence.ValueType  # 0
+    ABSENCE_KEEPS_CONNECTIONS: _Absence.ValueType  # 1
+    """It keeps the connections that it has."""
+    ABSENCE_MAY_SERVE: _Absence.ValueType  # 2
+    """It may return to its slot, so it also takes new connections while its service has no other task.
+    It stays so after its node's return, until the leader has decided about it.
+    """
+
+class Absence(_Absence, metaclass=_AbsenceEnumTypeWrapper):
+    """Whether a task's node is Down. Its container may run all the same, so each node decides by its own probes."""
+
+ABSENCE_NONE: Absence.ValueType  # 0
+ABSENCE_KEEPS_CONNECTIONS: Absence.ValueType  # 1
+"""It keeps the connections that it has."""
+ABSENCE_MAY_SERVE: Absence.ValueType  # 2
+"""It may return to its slot, so it also takes new connections while its service has no other task.
+It stays so after its node's return, until the leader has decided about it.
+"""
+Global___Absence: _TypeAlias = Absence  # noqa: Y015
 
 class _LogStream:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -526,6 +556,7 @@ class TaskEndpoint(_message.Message):
     SLOT_FIELD_NUMBER: _builtins.int
     HAS_BEGUN_FIELD_NUMBER: _builtins.int
     OWN_ROUTES_FIELD_NUMBER: _builtins.int
+    ABSENCE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     node_id: _builtins.str
     state: Global___EndpointState.ValueType
@@ -534,6 +565,8 @@ class TaskEndpoint(_message.Message):
     """As Task.slot."""
     has_begun: _builtins.bool
     """While it is starting: its container runs, and is not healthy yet. Others of its kind may look for it."""
+    absence: Global___Absence.ValueType
+    """An absent task is sent as starting, so that nodes which do not know this field send it no requests."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.EndpointAddress]: ...
     @_builtins.property
@@ -561,10 +594,11 @@ class TaskEndpoint(_message.Message):
         slot: _builtins.int = ...,
         has_begun: _builtins.bool = ...,
         own_routes: Global___TaskRoutes | None = ...,
+        absence: Global___Absence.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["own_routes", b"own_routes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "has_begun", b"has_begun", "hostname", b"hostname", "networks", b"networks", "node_id", b"node_id", "own_routes", b"own_routes", "ports", b"ports", "slot", b"slot", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "addresses", b"addresses", "has_begun", b"has_begun", "hostname", b"hostname", "networks", b"networks", "node_id", b"node_id", "own_routes", b"own_routes", "ports", b"ports", "slot", b"slot", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -714,7 +748,7 @@ class NodeAddress(_message.Message):
     ingress_ipv6: _builtins.bool
     """As in EngineDescription."""
     is_down: _builtins.bool
-    """The leader has marked it as down, so nodes need not probe the path to it."""
+    """The leader has marked it as down, so nodes need not report that it does not answer."""
     def __init__(
         self,
         *,

@@ -193,10 +193,10 @@ def _echo_request(requested: tuple[Address, int], identity: int, number: int, to
 
 def _icmp(kind: int, identity: int, number: int, payload: bytes) -> bytes:
     blank = _ICMP.pack(kind, 0, 0, identity, number) + payload
-    return _ICMP.pack(kind, 0, _checksum(blank), identity, number) + payload
+    return _ICMP.pack(kind, 0, internet_checksum(blank), identity, number) + payload
 
 
-def _checksum(data: bytes) -> int:
+def internet_checksum(data: bytes) -> int:
     """Returns the Internet checksum (RFC 1071)."""
     if len(data) % 2:
         data += b"\0"

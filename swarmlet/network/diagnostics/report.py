@@ -203,7 +203,7 @@ def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
     found: dict[str, dict[str, list[IPv4Address]]] = defaultdict(lambda: defaultdict(list))
     for service in table.services:
         for endpoint in service.endpoints:
-            if endpoint.state not in SERVING:
+            if endpoint.state not in SERVING or endpoint.absence:
                 continue
             for place in endpoint.networks:
                 addresses = [IPv4Interface(text).ip for text in place.addresses if ":" not in text]

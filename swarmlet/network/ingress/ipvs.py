@@ -206,6 +206,9 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
             [
                 # What the rules of `nftables` balance while one back end takes over from the other.
                 f"-i {LINK_INSIDE} -m conntrack --ctstate DNAT -j ACCEPT",
+                # Tells a server that sees its client's own address that this node has given them up.
+                f"-i {INGRESS_INSIDE} -p tcp -m tcp ! --tcp-flags SYN SYN -m conntrack --ctstate NEW "
+                "-j REJECT --reject-with tcp-reset",
                 "-j DROP",
             ],
         ),

@@ -7,15 +7,16 @@ they do on such nodes. A port that a program of the host has stays that program'
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface
+from typing import TypeVar
 
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forward, Forwards
 from swarmlet.network.ingress.ipv6_ports import Ipv6Ports
@@ -50,6 +51,8 @@ _UNCHECKED = "the node does not publish it yet"
 
 log = structlog.get_logger(__name__)
 
+T = TypeVar("T")
+
 
 class PublishedPorts:
     """Only one `sync` at a time; `apply` at any time."""
@@ -75,6 +78,12 @@ class PublishedPorts:
     def namespace(self) -> Namespace | None:
         """The ingress namespace, if there is one; see `Ingress.namespace`."""
         return None if self._ingress is None else self._ingress.namespace
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Runs something short in the ingress namespace. Raises NotFound when there is none."""
+        if self.namespace is None:
+            raise NotFound("the ingress namespace does not exist")
+        return await self.namespace.run(work)
 
     async def start(self, balancer: str = AUTO) -> None:
         """Finds out what the kernel can do, as `choose_backend`. Raises PermissionError without root."""

@@ -5,6 +5,7 @@ packets still go to the old address. Once the conntrack entry is removed, the ne
 
 Established connections stay while their backend drains. When it is gone, they are removed too: the client's
 next packet then reaches a backend that does not know the connection, or none, and is answered with a reset.
+`connections.resets` makes it send one.
 
 Everything blocks, and works in the namespace of the calling thread.
 """
@@ -32,6 +33,7 @@ from pyroute2.netlink.nfnetlink.nfctsocket import (
 )
 
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, attributes, encode, nested
+from swarmlet.network.netlink.sockets import Ends
 from swarmlet.network.virtual_services import Address
 
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -41,7 +43,7 @@ _GET = NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET
 _DELETE = NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_DELETE
 _BY_PROTOCOL = 1 << 3
 # For `read_flows`, from linux/netfilter/nfnetlink_conntrack.h.
-_ORIGINAL, _REPLY, _STATUS = 1, 2, 3
+_ORIGINAL, _REPLY, _STATUS, _MARK = 1, 2, 3, 8
 _ADDRESSES, _PROTOCOL = 1, 2
 _FROM, _TO, _IN_IPV6 = 1, 2, 2
 _NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
@@ -55,6 +57,9 @@ _UNANSWERED: Mapping[str, object] = {"CTA_STATUS": 0, "CTA_STATUS_MASK": IPS_SEE
 _ASSURED: Mapping[str, object] = {"CTA_STATUS": IPS_ASSURED, "CTA_STATUS_MASK": IPS_ASSURED}
 _OPEN = [struct.pack("HHB", 5, 1, state) for state in (3, 4)]
 """The attribute with a connection's state: established in TCP, and in SCTP. Most entries are closed ones."""
+_UNFINISHED = [*_OPEN, struct.pack("HHB", 5, 1, 5)]
+"""Also the state of a TCP connection in which only one end has finished sending."""
+_MARKS_MAX = 32
 
 log = structlog.get_logger(__name__)
 
@@ -75,6 +80,35 @@ class _Flow(NamedTuple):
     answering_port: int
     is_connection: bool
     """Whether it is answered, and not UDP."""
+
+
+class Connection(NamedTuple):
+    """A TCP connection, as each of its ends sees it."""
+
+    at_client: Ends
+    at_server: Ends
+    mark: bytes
+    """Empty without one."""
+    is_established: bool
+
+
+def connections_with(addresses: Collection[bytes]) -> list[Connection]:
+    """Returns the TCP connections that have one of these packed addresses at an end, or as their mark."""
+    if not int(_COUNT.read_text()):
+        return []
+    with RouteSocket(NETLINK_NETFILTER) as kernel:
+        entries = kernel.dump(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC))
+    # A few addresses spare most entries the parsing; many would cost more than that.
+    marks = addresses if len(addresses) <= _MARKS_MAX else [b""]
+    found = []
+    for entry in entries:
+        if any(state in entry for state in _UNFINISHED) and any(mark in entry for mark in marks):
+            values = attributes(entry, start=4)
+            at_client, at_server = _tcp_ends(values[_ORIGINAL]), _tcp_ends(values[_REPLY])
+            if at_client and at_server:
+                mark = values[_MARK] if any(values.get(_MARK, b"")) else b""
+                found.append(Connection(at_client, at_server, mark, _OPEN[0] in entry))
+    return found
 
 
 def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
@@ -226,6 +260,18 @@ def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
             for of, name in ((protocol, _DESTINATION_PORT), (attributes(reply[_PROTOCOL]), _SOURCE_PORT))
         )
         yield _Flow(values[_ORIGINAL], number, port, ends, answering_port, is_connection)
+
+
+def _tcp_ends(data: bytes) -> Ends | None:
+    """Reads one direction of an entry, as its sender sees it; None unless it is TCP."""
+    direction = attributes(data)
+    protocol = attributes(direction[_PROTOCOL])
+    if protocol[_NUMBER][0] != socket.IPPROTO_TCP:
+        return None
+    own, peer = _address(direction[_ADDRESSES], _FROM), _address(direction[_ADDRESSES], _TO)
+    return Ends(
+        own, int.from_bytes(protocol[_SOURCE_PORT]), peer, int.from_bytes(protocol[_DESTINATION_PORT])
+    )
 
 
 def _address(data: bytes, number: int) -> bytes:

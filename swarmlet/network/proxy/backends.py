@@ -54,6 +54,8 @@ class Route:
     """The port's `host_ip`."""
     preserves_source: bool = False
     """Only with a `Dialer`."""
+    unreachable: frozenset[Backend] = frozenset()
+    """Those of `draining` that may never answer."""
 
 
 def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
@@ -73,6 +75,7 @@ def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
             tuple(backends[pb.ENDPOINT_STATE_ACTIVE]),
             frozenset(backend for state in KEEPS_CONNECTIONS for backend in backends[state]),
             published.host_ip,
+            unreachable=frozenset(backends[pb.ENDPOINT_STATE_UNREACHABLE]),
         )
     return routes
 
@@ -81,7 +84,10 @@ class TrackedConnection(Protocol):
     """A connection that goes, or is about to go, to a backend."""
 
     def backend_gone(self) -> None:
-        """Called when the backend is not even draining any more: its task has ended or its node is down."""
+        """Called when the backend is not even draining any more: its task has ended or is lost."""
+
+    def backend_unreachable(self) -> None:
+        """Called when the backend may never answer, and another one could."""
 
 
 class Dialer(Protocol):
@@ -141,6 +147,9 @@ class BackendPool:
             if backend not in route.draining:
                 for held in list(self._held.get(backend, ())):
                     held.backend_gone()
+            elif active and backend in route.unreachable:
+                for held in list(self._held.get(backend, ())):
+                    held.backend_unreachable()
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 

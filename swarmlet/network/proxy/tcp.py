@@ -34,8 +34,10 @@ BUFFER_BYTES_MAX = 64 * 1024
 SILENT_SECONDS = 15
 """After this, a silent client or backend gets keepalive probes at the same interval, by default nine."""
 
-GONE_MILLISECONDS = 1000
-"""How long a backend that is gone may leave data unacknowledged before its connection is reset."""
+GONE_SECONDS = 1
+"""How long a backend that is gone may leave a packet unanswered before its connection is reset."""
+RETRANSMISSIONS_MAX = 3
+"""So many in a row take longer than that."""
 IPV6_CLIENTS_MAX = 16384
 """Open connections of all ports together. Each takes two of the daemon's files, which must not run out."""
 
@@ -130,6 +132,11 @@ class ClientConnection(asyncio.Protocol):
         """Handles the loss of the backend's task or node: an unanswered request may go to another backend."""
         if self._upstream is not None and not self._replay(ConnectionAbortedError()):
             self._upstream.expect_silence()
+
+    def backend_unreachable(self) -> None:
+        """Repeats an unanswered request elsewhere, if the client cannot notice. Other connections stay."""
+        if self._upstream is not None:
+            self._replay(ConnectionAbortedError())
 
     def pause_client(self) -> None:
         # Not after the end: resuming would read the end again.
@@ -304,13 +311,18 @@ class _UpstreamConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def expect_silence(self) -> None:
-        """Shortens the TCP timeout for a backend that is gone.
+        """Ends the connection to a backend that is gone, as soon as its host leaves a packet unanswered.
 
-        What was received is still passed on. Without this, the kernel would retry for a quarter of an hour.
+        A host that still answers may have more to deliver. What was received is passed on either way.
         """
         with suppress(OSError):
             connection = self._transport.get_extra_info("socket")
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_MILLISECONDS)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_SECONDS * 1000)
+            _keep_alive(connection, GONE_SECONDS)
+            # The kernel would look at the timeout only at its next retransmission, up to two minutes away.
+            retransmissions = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2]
+            if retransmissions >= RETRANSMISSIONS_MAX and self.owner is not None:
+                self.owner.upstream_lost(TimeoutError())
 
     def drop(self, *, abort: bool) -> None:
         """Ends the connection without telling the owner."""
@@ -337,10 +349,13 @@ async def _connected(made: socket.socket, host: str, port: int) -> _UpstreamConn
 def _set_up(transport: asyncio.Transport) -> None:
     transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
     # This host answers keepalive probes of both ends, so neither notices that the other is gone.
-    connection = transport.get_extra_info("socket")
+    _keep_alive(transport.get_extra_info("socket"), SILENT_SECONDS)
+
+
+def _keep_alive(connection: socket.socket, seconds: int) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
 
 
 def _end_with_reset(transport: asyncio.Transport) -> None:

@@ -169,7 +169,7 @@ class _Flow:
         self._forwarder.pool.release(self, self.backend)
         self._forwarder.forget(self._client)
 
-    backend_gone = close
+    backend_gone = backend_unreachable = close
 
     def _receive(self) -> None:
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import ipaddress
+import itertools
 import os
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -22,16 +23,17 @@ import structlog
 from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
+from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dns.metrics import Counts
 from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
 from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.proxy.task_ports import TaskPorts
-from swarmlet.network.reachability import NodePath, task_ports
+from swarmlet.network.reachability import task_ports
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.dns_fallback import DnsFallback
+from swarmlet.node.dns_fallback import HEARTBEAT_SECONDS, DnsFallback
 from swarmlet.node.process.openfiles import allow_open_files
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.runtime.base import Runtime
@@ -187,11 +189,11 @@ class NodeNetwork:
                 self.runtime.networks.has_ipam = self._plane.has_ipam
                 self.runtime.overlay_key_use = self._plane.key_use
                 self.runtime.recovery.start(self._plane.task_addresses)
-        if self.without_overlays:
+        if self._plane is None:
             log.info("no overlay networks on this node", reason=self.without_overlays)
         else:
             log.info("overlay networks are ready", balancer=self.balancer)
-            self._keeping_dns_fallback = asyncio.create_task(self._keep_dns_fallback())
+            self._keeping_dns_fallback = asyncio.create_task(self._keep_dns_fallback(self._plane))
             if self.without_encryption:
                 log.info("no encrypted overlay networks on this node", reason=self.without_encryption)
 
@@ -211,18 +213,18 @@ class NodeNetwork:
         await asyncio.gather(self._task_ports.publish_ipv6(table.publish_ipv6), self._chosen.apply(table))
 
     async def probe_paths(
-        self, table: EndpointTable, paths: Sequence[NodePath], ejected: Collection[NodePath]
+        self, table: EndpointTable, paths: Sequence[NodePath], suspected: Collection[NodePath]
     ) -> dict[NodePath, bool]:
         """Implements `reachability.Probe`: through an overlay if possible, else at a task's port.
 
         A task's program notices such a connection, and some block a client that keeps making them. So ports
-        are probed only while no leader can mark a node as down, and after that until they answer. The proxy,
-        which carries the requests to such tasks, tries another task by itself if one does not accept.
+        are probed only while there is no leader or their node is Down, and after that until they answer. The
+        proxy, which carries the requests to such tasks, tries another task by itself if one does not accept.
         """
         answers = {} if self._plane is None else await self._plane.probe_paths(paths)
         is_cut_off = self.cut_off_seconds() >= ELECTION_SECONDS
         rest = (path for path in paths if not path.encrypted and path not in answers)
-        if node_ids := {path.node_id for path in rest if is_cut_off or path in ejected}:
+        if node_ids := {path.node_id for path in rest if is_cut_off or path in suspected}:
             ports = task_ports(table, node_ids)
             connections = (listens_or_refuses(each.address, each.port) for each in ports.values())
             answers.update(zip(map(NodePath, ports), await asyncio.gather(*connections), strict=True))
@@ -315,11 +317,16 @@ class NodeNetwork:
         if self._standalone_networks is not None:
             self._standalone_networks.check_soon()
 
-    async def _keep_dns_fallback(self) -> None:
-        while True:
-            await asyncio.sleep(DNS_FALLBACK_SECONDS)
-            await _for_dns_fallback(self.dns_fallback.keep)
-            await _for_dns_fallback(self.dns_fallback.stop_predecessor)
+    async def _keep_dns_fallback(self, plane: KernelDataplane) -> None:
+        for beat in itertools.count(1):
+            if self.dns_fallback.heartbeat():
+                # This daemon has been frozen. The DNS fallback's names are getting out of date.
+                await plane.repair_names()
+                await _for_dns_fallback(self.dns_fallback.stop_predecessor)
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+            if beat % round(DNS_FALLBACK_SECONDS / HEARTBEAT_SECONDS) == 0:
+                await _for_dns_fallback(self.dns_fallback.keep)
+                await _for_dns_fallback(self.dns_fallback.stop_predecessor)
 
     async def _try_kernel(self) -> str:
         """Sets up overlay networks in the kernel; returns the reason if that fails, else ""."""

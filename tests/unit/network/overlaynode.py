@@ -74,6 +74,7 @@ class FakeOverlays:
 class FakePorts:
     repaired = 0
     uses_kernel = True
+    namespace = None
 
     def __init__(self, node_id: str, attach: object, embedded: PortProxy, reservation: object) -> None:
         self.embedded = embedded

@@ -4,15 +4,17 @@ import asyncio
 import socket
 from dataclasses import replace
 from ipaddress import ip_address
+from itertools import groupby
 
 import pytest
 
 from swarmlet.agent.router.config import credentials_in, traefik_config
 from swarmlet.agent.task_store import TableFile
 from swarmlet.api import networks, pb
+from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.ingress.routing_mesh import ingress_ports
 from swarmlet.network.proxy.backends import routes_of
-from swarmlet.network.reachability import IDLE_PROBES_MAX, PROBES_MAX, NodePath, Reachability
+from swarmlet.network.reachability import IDLE_PROBES_MAX, PROBES_MAX, Reachability
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.util.task_set import cancel
@@ -159,7 +161,7 @@ def test_a_link_that_is_off_and_on_for_five_seconds_each_is_used_again_only_once
 
     node.run(story)
 
-    assert list(map(used, node.applied)) == [["here"], ["here", "there"], ["here"]]
+    assert [each for each, _ in groupby(map(used, node.applied))] == [["here"], ["here", "there"], ["here"]]
 
 
 def test_a_probation_outlasts_the_time_in_which_the_node_is_down():

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.manager.usage import interval_of
+from swarmlet.rules.departure import is_silent
 from swarmlet.store.watch import ObjectChange
 
 
@@ -31,7 +32,7 @@ def shown_network(network: pb.Network) -> pb.Network:
 
 def endpoint_facts(node: pb.Node) -> object:
     """What the entries of a node's tasks depend on."""
-    return node.status.state, node.description.hostname
+    return node.status.state, is_silent(node), node.description.hostname
 
 
 def agent_facts(task: pb.Task) -> object:

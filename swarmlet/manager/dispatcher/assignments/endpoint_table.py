@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
+from enum import IntEnum
 
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.assignments import standalone_containers
@@ -41,7 +42,7 @@ class ClusterEndpointTable:
     def is_active(self, task: pb.Task) -> bool:
         """Whether nodes may have been told to send new connections to the task."""
         entry = self._entries.get(task.service_id)
-        return entry is not None and _is_active(entry.endpoints.get(task.id))
+        return entry is not None and _use_of(entry.endpoints.get(task.id)) > _Use.NONE
 
     def is_for_all(self, service_id: str) -> bool:
         """Whether every node is told of the service, because it publishes ports."""
@@ -101,8 +102,7 @@ class ClusterEndpointTable:
     ) -> Collection[str] | None:
         """Computes one service's entry again, or only the endpoints of some of its tasks.
 
-        Returns None when nothing changed, else the ids of the tasks that took new
-        connections before and do not any more.
+        Returns None when nothing changed, else the ids of the tasks that nodes have to use less than before.
         """
         old = self._entries.get(service_id)
         if old is not None and task_ids is not None and view.services.get(service_id) is not None:
@@ -121,7 +121,7 @@ class ClusterEndpointTable:
     def _change(self, entry: _Entry, found: Mapping[str, pb.TaskEndpoint | None]) -> Collection[str] | None:
         """Updates the endpoints of some tasks of an entry; `found` has None for a task without one.
 
-        Returns the tasks that are no longer active, or None if nothing has changed.
+        Returns the same as `refresh`.
         """
         changed = {i: endpoint for i, endpoint in found.items() if entry.endpoints.get(i) != endpoint}
         if not changed:
@@ -131,31 +131,28 @@ class ClusterEndpointTable:
             former = [entry.endpoints[i].SerializeToString() for i in changed if i in entry.endpoints]
             new = [endpoint.SerializeToString() for endpoint in changed.values() if endpoint is not None]
             self._for_all.note(self.revision, entry.service_id, gone=former, new=new)
-        left = [i for i, new in changed.items() if _is_active(entry.endpoints.get(i)) and not _is_active(new)]
+        left = [i for i, new in changed.items() if _use_of(new) < _use_of(entry.endpoints.get(i))]
         entry.change(self.revision, changed)
         return left
 
     def _replace(self, service_id: str, new: _Entry | None) -> Collection[str]:
         old = self._entries.pop(service_id, None)
         self.revision += 1
-        before: set[str] = set()
         if old is not None:
-            before = old.active_tasks()
             for network_id in old.networks or ():
                 services = self._services_on[network_id]
                 del services[service_id]
                 if not services:
                     del self._services_on[network_id]
-        after: set[str] = set()
         if new is not None:
             new.known_since = self.revision
             self._entries[service_id] = new
-            after = new.active_tasks()
             for network_id in new.networks or ():
                 self._services_on.setdefault(network_id, {})[service_id] = None
         if any(entry is not None and entry.networks is None for entry in (old, new)):
             self._for_all.note(self.revision, service_id, gone=_sent_to_all(old), new=_sent_to_all(new))
-        return before - after
+        before, after = (entry.endpoints if entry is not None else {} for entry in (old, new))
+        return {i for i, endpoint in before.items() if _use_of(after.get(i)) < _use_of(endpoint)}
 
 
 class _Entry:
@@ -173,9 +170,6 @@ class _Entry:
         """The revision from which on `_changes` has all changes."""
         self._changes: deque[tuple[int, bytes]] = deque()
         self._whole: bytes | None = None
-
-    def active_tasks(self) -> set[str]:
-        return {task_id for task_id, endpoint in self.endpoints.items() if _is_active(endpoint)}
 
     def keeps_networks(self, found: Mapping[str, pb.TaskEndpoint | None]) -> bool:
         """Whether the same nodes as before are to know the service once it has these endpoints."""
@@ -236,5 +230,17 @@ def _networks_of(view: Tables, entry: pb.ServiceEndpoints) -> frozenset[str] | N
     return None if is_for_all else frozenset(found)
 
 
-def _is_active(endpoint: pb.TaskEndpoint | None) -> bool:
-    return endpoint is not None and endpoint.state == pb.ENDPOINT_STATE_ACTIVE
+class _Use(IntEnum):
+    """When nodes send new connections to a task."""
+
+    NONE = 0
+    LAST_RESORT = 1
+    ALWAYS = 2
+
+
+def _use_of(endpoint: pb.TaskEndpoint | None) -> _Use:
+    if endpoint is None:
+        return _Use.NONE
+    if endpoint.state == pb.ENDPOINT_STATE_ACTIVE:
+        return _Use.ALWAYS
+    return _Use.LAST_RESORT if endpoint.absence == pb.ABSENCE_MAY_SERVE else _Use.NONE

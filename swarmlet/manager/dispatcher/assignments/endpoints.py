@@ -9,6 +9,8 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.manager.dispatcher.assignments import standalone_containers
+from swarmlet.manager.orchestrator.stand_ins import may_run_twice
+from swarmlet.rules.departure import is_silent
 from swarmlet.rules.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
 from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
 from swarmlet.rules.routes.router import is_router
@@ -48,21 +50,24 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
 def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.TaskEndpoint | None:
     """A task's part of its service's entry; None while the task cannot be reached."""
     task = view.tasks.get(task_id)
-    if task is None or not _is_sent(view, task):
+    node = view.nodes.get(task.node_id) if task is not None and _may_be_sent(task) else None
+    if task is None or node is None or _is_fenced(view, task, node):
         return None
     is_reachable = bool(entry.ports or entry.routes or entry.networks)
     if not is_reachable and not _on_overlays(task):
         return None
+    absence = _absence_of(task, node, is_reachable=is_reachable)
     return pb.TaskEndpoint(
         task_id=task.id,
         node_id=task.node_id,
-        state=_state_of(task, is_reachable=is_reachable),
+        state=pb.ENDPOINT_STATE_STARTING if absence else _state_of(task, is_reachable=is_reachable),
+        absence=absence,
         addresses=task.status.endpoint_addresses,
         ports=_own_ports(task, entry.ports),
         networks=_task_networks(task),
         hostname=_hostname_of(view, task),
         slot=task.slot,
-        has_begun=_has_begun(task),
+        has_begun=_has_begun(task) and not absence,
         own_routes=_own_routes(task, entry.routes),
     )
 
@@ -125,9 +130,24 @@ def is_ingress(view: Tables, network_id: str) -> bool:
     return network is not None and network.spec.ingress
 
 
-def _is_sent(view: Tables, task: pb.Task) -> bool:
-    node = view.nodes.get(task.node_id) if _may_be_sent(task) else None
-    return node is not None and node.status.state != pb.NODE_STATE_DOWN
+def _is_fenced(view: Tables, task: pb.Task, node: pb.Node) -> bool:
+    """Whether the task must lose its connections, although its container may still run.
+
+    Its node cannot be told to stop it. A database that has been replaced for good would go on acknowledging
+    writes on the connections that its clients keep, and its successor would lack them.
+    """
+    is_given_up = not (taskstate.is_desired_up(task) or task.may_return)
+    return node.status.state == pb.NODE_STATE_DOWN and is_given_up and not may_run_twice(view, task)
+
+
+def _absence_of(task: pb.Task, node: pb.Node, *, is_reachable: bool) -> pb.Absence.ValueType:
+    is_down = node.status.state == pb.NODE_STATE_DOWN
+    has_served = is_reachable and task.status.state == pb.TASK_STATE_RUNNING and not task.one_off
+    if not is_down:
+        return pb.ABSENCE_MAY_SERVE if has_served and task.may_return else pb.ABSENCE_NONE
+    # A node that has lost its engine answers probes too, but its containers have probably ended.
+    may_serve = has_served and (taskstate.is_desired_up(task) or task.may_return) and is_silent(node)
+    return pb.ABSENCE_MAY_SERVE if may_serve else pb.ABSENCE_KEEPS_CONNECTIONS
 
 
 def _may_be_sent(task: pb.Task) -> bool:
@@ -187,8 +207,9 @@ def endpoint_facts(task: pb.Task) -> object:
     is_serving = task.status.state == pb.TASK_STATE_RUNNING
     return (
         task.node_id,
-        is_serving and task.desired_state,
+        task.desired_state if is_serving else taskstate.is_desired_up(task),
         is_serving,
+        task.may_return,
         _has_begun(task),
         [a.SerializeToString() for a in task.status.endpoint_addresses],
         [(a.network.id, list(a.addresses)) for a in task.networks_attachments],

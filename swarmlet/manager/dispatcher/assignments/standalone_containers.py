@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import networks, pb
+from swarmlet.rules.departure import is_silent
 from swarmlet.store.tables import Tables
 
 _SHORT_ID = 12
@@ -55,7 +56,7 @@ def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
     """
     node_id, _, endpoint_id = entry_id.removeprefix(networks.STANDALONE_PREFIX).partition("/")
     node = view.nodes.get(node_id)
-    if node is None or node.status.state == pb.NODE_STATE_DOWN:
+    if node is None:
         return None
     standalone = next(
         (standalone for standalone in standalone_of(node) if standalone.endpoint_id == endpoint_id), None
@@ -71,6 +72,9 @@ def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
     names = [*standalone.aliases, standalone.container_id[:_SHORT_ID]]
     entry.networks.add(network_id=standalone.network_id, aliases=dict.fromkeys(filter(None, names)))
     endpoint = entry.endpoints.add(task_id=endpoint_id, node_id=node_id, state=pb.ENDPOINT_STATE_ACTIVE)
+    if node.status.state == pb.NODE_STATE_DOWN:
+        endpoint.state = pb.ENDPOINT_STATE_STARTING
+        endpoint.absence = pb.ABSENCE_MAY_SERVE if is_silent(node) else pb.ABSENCE_KEEPS_CONNECTIONS
     place = endpoint.networks.add(network_id=standalone.network_id, addresses=[standalone.address])
     shares = [share for share in node.shares if share.network_id == network.id]
     held = {address for share in shares for address in networks.ipv6_addresses_of(share, network)}

@@ -121,6 +121,10 @@ class FakeAgent:
         entry = self.services.get(service_id)
         return {} if entry is None else {e.task_id: e.state for e in entry.endpoints}
 
+    def absences(self, service_id: str) -> dict[str, pb.Absence.ValueType]:
+        entry = self.services.get(service_id)
+        return {} if entry is None else {e.task_id: e.absence for e in entry.endpoints if e.absence}
+
     async def _beat(self, seconds: float) -> None:
         while True:
             await asyncio.sleep(seconds)

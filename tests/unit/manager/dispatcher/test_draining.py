@@ -155,7 +155,7 @@ async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_c
         other.confirm()
         await _set_state(store, a.id, pb.NODE_STATE_DOWN)
         await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
-        await other.until(lambda: task.id not in other.endpoint_states(service.id))
+        await other.until(lambda: other.absences(service.id) == {task.id: pb.ABSENCE_KEEPS_CONNECTIONS})
         own = await connect(dispatcher, a)
         await assert_held_back(own, task)
 
@@ -163,7 +163,7 @@ async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_c
         await until_stopped(own, task)
 
 
-async def test_a_task_that_may_return_gets_no_requests_and_is_stopped_only_when_it_is_given_up(
+async def test_a_task_that_may_return_is_a_last_resort_and_drains_when_it_is_given_up(
     connect,
 ) -> None:
     store, a, b, service, task = _world()
@@ -174,11 +174,15 @@ async def test_a_task_that_may_return_gets_no_requests_and_is_stopped_only_when_
 
     await store.update(partial(set_may_return, True))
     async with leading(store) as dispatcher:
-        own, other = await connect(dispatcher, a), await connect(dispatcher, b)
-        await other.until(lambda: other.endpoint_states(service.id).get(task.id) == DRAINING)
+        own, other = await connect(dispatcher, a), await connect(dispatcher, b, confirms=False)
+        other.confirm()
+        assert other.absences(service.id) == {task.id: pb.ABSENCE_MAY_SERVE}
         await assert_held_back(own, task)
 
         await store.update(partial(set_may_return, False))
+        await other.until(lambda: other.endpoint_states(service.id).get(task.id) == DRAINING)
+        await assert_held_back(own, task)
+        other.confirm()
         await until_stopped(own, task)
 
 

@@ -170,7 +170,7 @@ async def test_a_new_leader_waits_for_nodes_before_it_calls_them_down() -> None:
         await agent.close()
 
 
-async def test_endpoints_of_a_node_that_goes_down_leave_the_table() -> None:
+async def test_tasks_of_a_node_that_goes_down_are_absent_and_older_nodes_balance_without_them() -> None:
     watching, dying = a_node("watching"), a_node("dying")
     service = a_published_service()
     tasks = [a_serving_task(service, watching.id), a_serving_task(service, dying.id, slot=2)]
@@ -180,7 +180,8 @@ async def test_endpoints_of_a_node_that_goes_down_leave_the_table() -> None:
         agent = await FakeAgent(dispatcher, watching.id).connect()
         assert set(agent.endpoint_states(service.id)) == {t.id for t in tasks}
 
-        await agent.until(lambda: set(agent.endpoint_states(service.id)) == {tasks[0].id})
+        await agent.until(lambda: agent.absences(service.id) == {tasks[1].id: pb.ABSENCE_MAY_SERVE})
+        assert agent.endpoint_states(service.id)[tasks[1].id] == pb.ENDPOINT_STATE_STARTING
         await agent.close()
 
 

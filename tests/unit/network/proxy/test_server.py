@@ -54,6 +54,30 @@ async def test_connections_are_spread_over_the_endpoints(proxy: PortProxy) -> No
         await server.kill()
 
 
+async def test_an_unreachable_task_keeps_what_no_other_could_answer_in_its_place(proxy: PortProxy) -> None:
+    port, may_answer = free_port(), asyncio.Event()
+
+    async def answer_late(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        requested.put_nowait(None)
+        await may_answer.wait()
+        writer.write(b"\r\n\r\nlate")
+
+    requested = asyncio.Queue()
+    late, other = await Server("late", answer_late).start(), await Server("other").start()
+    await proxy.apply(a_table(port, late.endpoint()))
+    safe, unsafe = (asyncio.create_task(get(port, method)) for method in ("GET", "POST"))
+    for _ in range(2):
+        await requested.get()
+
+    await proxy.apply(a_table(port, late.endpoint(pb.ENDPOINT_STATE_UNREACHABLE), other.endpoint()))
+
+    assert await safe == b"other"
+    may_answer.set()
+    assert await unsafe == b"late"
+    await asyncio.gather(late.kill(), other.kill())
+
+
 async def test_connection_waits_for_the_first_endpoint(proxy: PortProxy) -> None:
     port = free_port()
     server = await Server("late").start()

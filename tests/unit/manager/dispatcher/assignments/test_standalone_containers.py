@@ -117,7 +117,7 @@ async def test_a_guest_has_the_ipv6_address_that_goes_with_its_nodes_share_and_n
             await agent.close()
 
 
-async def test_guests_of_a_node_that_is_down_or_gone_are_told_no_more() -> None:
+async def test_guests_are_absent_while_their_node_is_down_and_leave_the_table_with_it() -> None:
     front = an_attachable()
     one, two, three = (a_host(f"h{i}", front, f"10.0.1.{256 - 16 * i}/28") for i in (2, 1, 3))
     web = a_service_on(front)
@@ -141,7 +141,8 @@ async def test_guests_of_a_node_that_is_down_or_gone_are_told_no_more() -> None:
             tx.update(node)  # type: ignore[attr-defined]
 
         await store.update(take_down)
-        await agent.until(lambda: len(agent.services) == 2)
+        await agent.until(lambda: sum(bool(agent.absences(each)) for each in agent.services) == 1)
+        await store.update(lambda tx: tx.delete(pb.Node, one.id))
         await store.update(lambda tx: tx.delete(pb.Node, three.id))
         await agent.until(lambda: set(agent.services) == {web.id})
         await agent.close()

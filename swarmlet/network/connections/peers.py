@@ -1,0 +1,97 @@
+"""Compares two endpoint tables: with whom do connections have to end, or to be checked? Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_interface
+
+from swarmlet.api import pb
+from swarmlet.network.table import EndpointTable
+
+_Place = tuple[str, str]
+"""A network's id, and an address on it with its prefix length."""
+
+
+@dataclass
+class Peers:
+    """Packed addresses of the other ends of connections."""
+
+    lost_servers: set[bytes] = field(default_factory=set)
+    lost_callers: set[bytes] = field(default_factory=set)
+    returned: set[bytes] = field(default_factory=set)
+    """They answer again, and may have reset their own ends meanwhile."""
+
+    @property
+    def addresses(self) -> set[bytes]:
+        return self.lost_servers | self.lost_callers | self.returned
+
+
+def changed_peers(before: EndpointTable, after: EndpointTable, node_id: str) -> Mapping[str, Peers]:
+    """Returns, by network id, the peers that have ended, been lost or come back between two tables."""
+    found: dict[str, Peers] = defaultdict(Peers)
+    for network_id, address in _packed(_ended(before, after)):
+        found[network_id].lost_servers.add(address)
+        found[network_id].lost_callers.add(address)
+    old, new = before.verdicts, after.verdicts
+    if old == new:
+        return found
+    servers, callers = new.lost_servers - old.lost_servers, new.lost_callers - old.lost_callers
+    returned = {each for each, count in new.returns.items() if count != old.returns.get(each)}
+    for owner_id, its_node_id, place in _members(after):
+        is_back = its_node_id != node_id and not returned.isdisjoint((its_node_id, node_id))
+        if is_back or owner_id in servers or owner_id in callers:
+            ((network_id, address),) = _packed([place])
+            if owner_id in servers:
+                found[network_id].lost_servers.add(address)
+            if owner_id in callers:
+                found[network_id].lost_callers.add(address)
+            if is_back:
+                found[network_id].returned.add(address)
+    return found
+
+
+def on_networks(peers: Mapping[str, Peers], network_ids: Iterable[str]) -> Peers:
+    """Returns the peers of a namespace that is on these networks."""
+    together = Peers()
+    for each in filter(None, map(peers.get, network_ids)):
+        together.lost_servers |= each.lost_servers
+        together.lost_callers |= each.lost_callers
+        together.returned |= each.returned
+    return together
+
+
+def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_Place]:
+    """Yields the places of the tasks and nodes that have left the table, even if others have them now."""
+    now = {service.service_id: service for service in after.services}
+    for service in before.services:
+        present = now.get(service.service_id, pb.ServiceEndpoints())
+        if present is not service:
+            staying = {task.task_id for task in present.endpoints}
+            for task in service.endpoints:
+                if task.task_id not in staying:
+                    yield from _places(task)
+    for node in before.nodes.values():
+        if node.node_id not in after.nodes and node.ingress_address:
+            yield before.ingress_id, node.ingress_address
+
+
+def _members(table: EndpointTable) -> Iterator[tuple[str, str, _Place]]:
+    """Yields every place with the id of the task or node that has it, and the id of its node."""
+    for service in table.services:
+        for task in service.endpoints:
+            for place in _places(task):
+                yield task.task_id, task.node_id, place
+    ingress_id = table.ingress_id
+    for node in table.nodes.values():
+        if node.ingress_address:
+            yield node.node_id, node.node_id, (ingress_id, node.ingress_address)
+
+
+def _places(task: pb.TaskEndpoint) -> Iterator[_Place]:
+    return ((network.network_id, text) for network in task.networks for text in network.addresses)
+
+
+def _packed(places: Iterable[_Place]) -> Iterator[tuple[str, bytes]]:
+    return ((network_id, ip_interface(text).ip.packed) for network_id, text in places)

@@ -1,0 +1,137 @@
+"""Decides which tasks get this node's new connections, and which lose those that they have. Pure.
+
+Only probes count, not what the leader says of a node: a daemon may be silent while its containers serve.
+
+    the task's node       connections to it                          connections from it
+    answers               stay                                       stay
+    is silent for 5 s     are reset if another task can serve        are reset once its successor runs
+    for 30 s              are reset
+    for 35 s                                                         are reset
+
+Servers wait longer than callers: only a client outside of the swarm could not be told later that its server
+has given up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.network.table import SERVING
+
+
+class NodePath(NamedTuple):
+    """The way to another node. Encrypted networks have their own, since firewalls treat ESP separately."""
+
+    node_id: str
+    encrypted: bool = False
+
+
+class Silence(IntEnum):
+    """How a path stands, from good to bad."""
+
+    NONE = 0
+    PROBATION = 1
+    """It answers, but has failed too often lately."""
+    SHORT = 2
+    LONG = 3
+    EXPIRED = 4
+    FINAL = 5
+
+    def after(self, seconds: float) -> Silence:
+        """Returns the next stage if the path has been silent for long enough, or else this one.
+
+        No stage is skipped, even if probes are rare.
+        """
+        return Silence(self + 1) if seconds >= STAGE_ENDS_SECONDS.get(self, float("inf")) else self
+
+
+STAGE_ENDS_SECONDS: Final = {Silence.SHORT: 5.0, Silence.LONG: 30.0, Silence.EXPIRED: 35.0}
+
+
+class Judged(NamedTuple):
+    service: pb.ServiceEndpoints
+    """With the states in which this node has its tasks; the same object if they are the leader's."""
+    lost_servers: Sequence[str] = ()
+    lost_callers: Sequence[str] = ()
+    """Task ids, as in `table.Verdicts`."""
+
+
+def judge(
+    encrypted: Mapping[str, bool], ejected: Mapping[NodePath, Silence], service: pb.ServiceEndpoints
+) -> Judged:
+    """Decides about the tasks of one service. `encrypted`: by network id. `ejected`: all but good paths."""
+    tasks = service.endpoints
+    if not ejected and not any(task.absence or task.state in _MARKS for task in tasks):
+        return Judged(service)
+    silences = [max(ejected.get(path, Silence.NONE) for path in paths_of(encrypted, task)) for task in tasks]
+    used = _used(tasks, silences)
+    has_alternative = any(silences[index] < Silence.SHORT for index in used)
+    server_limit = Silence.LONG if has_alternative else Silence.EXPIRED
+    taken_slots = {task.slot for task in tasks if task.slot and _has_taken_its_slot(task)}
+    marked, lost_servers, lost_callers = service, [], []
+    for index, (task, silence) in enumerate(zip(tasks, silences, strict=True)):
+        is_lost = silence >= server_limit and index not in used
+        if is_lost:
+            lost_servers.append(task.task_id)
+        has_successor = bool(task.absence) and task.slot in taken_slots
+        if silence >= (Silence.LONG if has_successor else Silence.FINAL):
+            lost_callers.append(task.task_id)
+        state = pb.ENDPOINT_STATE_ACTIVE if index in used else _unused_state(task, is_lost=is_lost)
+        if state != task.state:
+            marked = deepcopy(service) if marked is service else marked
+            marked.endpoints[index].state = state
+    return Judged(marked, lost_servers, lost_callers)
+
+
+def paths_of(encrypted: Mapping[str, bool], task: pb.TaskEndpoint) -> set[NodePath]:
+    """Returns the paths over which requests from this node reach the task."""
+    kinds = {encrypted[place.network_id] for place in task.networks if place.network_id in encrypted}
+    return {NodePath(task.node_id, kind) for kind in kinds or (False,)}
+
+
+def is_probed(task: pb.TaskEndpoint) -> bool:
+    """Whether the task's silence means something. One that is starting or stopping may have no container."""
+    return task.state in SERVING or bool(task.absence)
+
+
+_MARKS: Final = (pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST)
+"""The states that only a table saved by an earlier daemon can bring."""
+
+
+def _used(tasks: Sequence[pb.TaskEndpoint], silences: Sequence[Silence]) -> set[int]:
+    """Returns the indexes of the tasks that get new connections: the best kind that the service has."""
+    serving = [index for index, task in enumerate(tasks) if _is_serving(task)]
+    absent = [index for index, task in enumerate(tasks) if task.absence == pb.ABSENCE_MAY_SERVE]
+    return (
+        {index for index in serving if silences[index] is Silence.NONE}
+        or {index for index in serving if silences[index] is Silence.PROBATION}
+        or {index for index in absent if silences[index] < Silence.SHORT}
+        # Silent tasks are no worse than none, and the probes may be wrong. They leave only for the one stage
+        # in which their connections are reset.
+        or {index for index in serving if silences[index] is not Silence.EXPIRED}
+        # Here the leader agrees with the probes. After a short gap, a refusal is better than a wait.
+        or {index for index in absent if silences[index] is Silence.SHORT}
+    )
+
+
+def _unused_state(task: pb.TaskEndpoint, *, is_lost: bool) -> pb.EndpointState.ValueType:
+    if _is_serving(task):
+        return pb.ENDPOINT_STATE_LOST if is_lost else pb.ENDPOINT_STATE_UNREACHABLE
+    if is_lost:
+        return pb.ENDPOINT_STATE_STARTING
+    if task.absence == pb.ABSENCE_MAY_SERVE:
+        return pb.ENDPOINT_STATE_UNREACHABLE
+    return pb.ENDPOINT_STATE_DRAINING if task.absence else task.state
+
+
+def _is_serving(task: pb.TaskEndpoint) -> bool:
+    return task.state in SERVING and not task.absence
+
+
+def _has_taken_its_slot(task: pb.TaskEndpoint) -> bool:
+    """Whether its program runs. It may need what its predecessor holds, such as a lock, to become healthy."""
+    return _is_serving(task) or task.has_begun

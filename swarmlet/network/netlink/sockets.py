@@ -1,0 +1,94 @@
+"""Lists and destroys the TCP sockets of the calling thread's namespace, as `ss` and `ss -K` do. Blocking."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from pyroute2.netlink import NETLINK_SOCK_DIAG, nlmsg
+from pyroute2.netlink.diag import (
+    SOCK_DIAG_BY_FAMILY,
+    SS_ESTABLISHED,
+    SS_FIN_WAIT1,
+    SS_FIN_WAIT2,
+    SS_LISTEN,
+    SS_SYN_SENT,
+)
+
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, encode
+
+_SOCK_DESTROY = 21
+_WAITING = (SS_SYN_SENT, SS_ESTABLISHED, SS_FIN_WAIT1, SS_FIN_WAIT2)
+"""The states in which a program may wait for its peer. In the others, it can read the end of the stream."""
+_STATES = sum(1 << state for state in (*_WAITING, SS_LISTEN))
+_ID_BYTES = 48
+_MAPPED = bytes(10) + b"\xff\xff"
+"""How an IPv4 address begins in a socket of IPv6."""
+
+
+class Ends(NamedTuple):
+    """A connection as one of its ends sees it. Addresses are packed."""
+
+    own: bytes
+    own_port: int
+    peer: bytes
+    peer_port: int
+
+
+class TcpSocket(NamedTuple):
+    ends: Ends
+    is_server: bool
+    """Whether the namespace also listens on its port."""
+    is_connecting: bool
+    family: int
+    kernel_id: bytes
+    """Has a cookie, so it never means a later socket with the same ends."""
+
+
+class _Request(nlmsg):  # type: ignore[misc]
+    """`struct inet_diag_req_v2`, with a socket's id as the kernel has listed it."""
+
+    fields = (("family", "B"), ("protocol", "B"), ("__pad", "2x"), ("states", "I"), ("id", f"{_ID_BYTES}s"))
+
+
+def waiting_sockets() -> list[TcpSocket]:
+    """Returns the sockets in which a program may wait for its peer. Raises OSError."""
+    with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
+        entries = kernel.dump(SOCK_DIAG_BY_FAMILY, _request(socket.AF_INET))
+        entries += kernel.dump(SOCK_DIAG_BY_FAMILY, _request(socket.AF_INET6))
+    listening = {entry[4:6] for entry in entries if entry[1] == SS_LISTEN}
+    # `struct inet_diag_msg`, read without pyroute2, which would take seconds for 10,000 of them.
+    return [
+        TcpSocket(_ends(entry), entry[4:6] in listening, entry[1] == SS_SYN_SENT, entry[0], entry[4:52])
+        for entry in entries
+        if entry[1] != SS_LISTEN
+    ]
+
+
+def destroy(sockets: Iterable[TcpSocket]) -> bool:
+    """Ends the sockets with ECONNABORTED, and resets their peers. What they have received can still be read.
+
+    Returns False if the kernel cannot do that. Raises OSError.
+    """
+    requests = [
+        NetlinkRequest(_SOCK_DESTROY, 0, _request(each.family, each.kernel_id), "destroying a socket")
+        for each in sockets
+    ]
+    with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
+        # Any other refusal is about a socket that has been closed meanwhile.
+        return all(refusal.number != errno.EOPNOTSUPP for refusal in kernel.apply(requests))
+
+
+def _request(family: int, kernel_id: bytes = bytes(_ID_BYTES)) -> bytes:
+    return encode(_Request, family=family, protocol=socket.IPPROTO_TCP, states=_STATES, id=kernel_id)
+
+
+def _ends(entry: bytes) -> Ends:
+    own, peer = entry[8:24], entry[24:40]
+    if entry[0] == socket.AF_INET:
+        own, peer = own[:4], peer[:4]
+    elif peer.startswith(_MAPPED):
+        own, peer = own[-4:], peer[-4:]
+    return Ends(own, int.from_bytes(entry[4:6]), peer, int.from_bytes(entry[6:8]))

@@ -1,0 +1,28 @@
+"""Kept connections through failures, with IPVS and default settings. One lab; the tests run in order."""
+
+import pytest
+
+from tests.network import kept_lab
+from tests.network.kept_lab import NODES, running_kept
+
+pytestmark = [pytest.mark.engine, pytest.mark.root]
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    with running_kept(tmp_path_factory.mktemp("kept"), has_router=False) as lab, lab.heartbeats("1s"):
+        assert "ipvs" in lab.swarmlet("node", "inspect", "--pretty", NODES[0]).lower()
+        yield lab
+
+
+def test_a_gap_of_20_seconds_costs_the_only_task_no_connection(lab):
+    kept_lab.a_gap_costs_the_only_task_no_connection(lab, seconds=20)
+
+
+@pytest.mark.parametrize("victim", ["follower", "leader"])
+def test_a_power_loss_ends_the_connections_of_its_tasks_and_no_others(lab, victim):
+    kept_lab.power_loss_ends_the_connections_of_its_tasks_and_no_others(lab, victim)
+
+
+def test_a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab):
+    kept_lab.a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab)

@@ -1,0 +1,58 @@
+"""Programs that keep their connections and only wait, through failures. One lab; the tests run in order."""
+
+import pytest
+
+from tests.network import kept_lab
+from tests.network.kept_lab import NODES, TARGET, running_kept
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
+
+ENTRY, AWAY = NODES[0], NODES[-1]
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    with running_kept(tmp_path_factory.mktemp("kept"), has_router=True) as lab:
+        yield lab
+
+
+def test_a_gap_costs_the_only_task_no_connection_and_leaves_none_half_open(lab):
+    kept_lab.a_gap_costs_the_only_task_no_connection(lab, seconds=0)
+
+
+def test_containers_call_and_are_called_while_their_daemon_is_frozen(lab):
+    lab.until_whole()
+    greeting = "echo | busybox timeout 30 busybox nc -w 20 {} " + str(TARGET)
+
+    with (
+        lab.connections("pinned", ENTRY) as to_it,
+        lab.connections("web", AWAY) as from_it,
+        lab.heartbeats("1s"),
+        lab.frozen_daemon(AWAY),
+    ):
+        lab.until(lambda: lab.is_down(AWAY, asking=ENTRY), "the node is Down")
+        lab.until(lambda: "<" in lab.in_container(AWAY, "caller", greeting.format("web") + " || :"), "names")
+
+        assert f"<{AWAY}>" in lab.in_container(ENTRY, "caller", greeting.format("pinned"))
+        # The daemon itself passes on the clients that come over IPv6.
+        by_kernel = [each for each in from_it if each.path != "published port over IPv6"]
+        assert [each for each in (*to_it, *by_kernel) if not each.works()] == []
+
+
+def test_the_leaders_power_loss_ends_the_connections_of_its_tasks_and_no_others(lab):
+    kept_lab.power_loss_ends_the_connections_of_its_tasks_and_no_others(lab, "leader")
+
+
+@pytest.mark.slow
+def test_a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab):
+    with lab.heartbeats("1s"):
+        kept_lab.a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab)
+
+
+@pytest.mark.slow
+def test_both_ends_give_up_when_the_only_task_stays_away(lab):
+    lab.until_whole()
+
+    with lab.connections("pinned", ENTRY) as kept, lab.cut_off(AWAY):
+        lab.until_ended(kept)
+        lab.until(lambda: lab.clients_of("pinned", AWAY) == 0, "the server knows that its clients left")

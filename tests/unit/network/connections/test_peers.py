@@ -1,0 +1,56 @@
+"""Which peers a new endpoint table has lost, or got back."""
+
+from dataclasses import replace
+from ipaddress import ip_address
+
+from swarmlet.api import pb
+from swarmlet.network.connections.peers import Peers, changed_peers, on_networks
+from swarmlet.network.table import Verdicts
+from tests.unit.network.endpoints import make_endpoint, make_service, make_table
+
+HERE, THERE, ITS_NODE = (ip_address(f"10.0.1.{number}").packed for number in (5, 6, 202))
+LOCAL, REMOTE = make_endpoint("t1", "here", "10.0.1.5"), make_endpoint("t2", "there", "10.0.1.6")
+TABLE = make_table(make_service(LOCAL, REMOTE), ingress=True)
+
+
+def peers(after, before=TABLE):
+    return on_networks(changed_peers(before, after, "here"), ["n1"])
+
+
+def test_a_task_that_has_ended_is_lost_in_both_roles_even_if_another_has_its_address():
+    heir = make_endpoint("t3", "there", "10.0.1.6")
+
+    for tasks in ([LOCAL], [LOCAL, heir]):
+        assert peers(replace(TABLE, services=[make_service(*tasks)])) == Peers({THERE}, {THERE})
+    assert peers(replace(TABLE, services=[])) == Peers({HERE, THERE}, {HERE, THERE})
+
+
+def test_a_task_that_drains_is_not_lost():
+    draining = make_endpoint("t2", "there", "10.0.1.6", pb.ENDPOINT_STATE_DRAINING)
+
+    assert peers(replace(TABLE, services=[make_service(LOCAL, draining)])) == Peers()
+
+
+def test_a_removed_node_takes_the_clients_of_its_published_ports_with_it():
+    assert peers(replace(TABLE, nodes={"here": TABLE.nodes["here"]})).lost_callers == {ITS_NODE}
+
+
+def test_a_verdict_counts_once_and_for_its_role():
+    as_server = replace(TABLE, verdicts=Verdicts(frozenset({"t2"})))
+    as_both = replace(TABLE, verdicts=Verdicts(frozenset({"t2"}), frozenset({"t2", "there"})))
+
+    assert peers(as_server) == Peers(lost_servers={THERE})
+    assert peers(as_both, before=as_server) == Peers(lost_callers={THERE, ITS_NODE})
+    assert peers(TABLE, before=as_both) == Peers()
+
+
+def test_after_a_return_of_either_node_the_other_nodes_addresses_are_in_doubt():
+    for node_id in ("there", "here"):
+        returned = replace(TABLE, verdicts=Verdicts(returns={node_id: 1}))
+
+        assert peers(returned) == Peers(returned={THERE, ITS_NODE})
+        assert peers(replace(returned), before=returned) == Peers()
+
+
+def test_the_same_address_on_another_network_is_not_affected():
+    assert on_networks(changed_peers(TABLE, replace(TABLE, services=[]), "here"), ["n2"]) == Peers()
