@@ -18,7 +18,7 @@ from benchmarks.overlay_lab import SERVICE_LABEL, container_namespace
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts
 from swarmlet.network.netlink.namespaces import Namespace
-from swarmlet.network.netlink.sockets import waiting_sockets
+from swarmlet.network.netlink.sockets import destroy, waiting_sockets
 from tests.e2e.conftest import running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import faults, postgres, traefik
@@ -147,6 +147,13 @@ class KeptLab(RouterLab):
         """How many connections the servers in this task have."""
         with self.namespace(node, service) as namespace:
             return sum(each.ends.own_port == TARGET for each in namespace.call(waiting_sockets))
+
+    def abort_clients_of(self, service, node):
+        """As the server's own timeout would."""
+        with self.namespace(node, service) as namespace:
+            namespace.call(
+                lambda: destroy(each for each in waiting_sockets() if each.ends.own_port == TARGET)
+            )
 
     def until_ended(self, connections):
         def still_open():

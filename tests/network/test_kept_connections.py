@@ -20,6 +20,17 @@ def test_a_gap_costs_the_only_task_no_connection_and_leaves_none_half_open(lab):
     kept_lab.a_gap_costs_the_only_task_no_connection(lab, seconds=0)
 
 
+def test_clients_learn_after_a_gap_that_their_server_has_given_up_meanwhile(lab):
+    lab.until_whole()
+
+    with lab.connections("pinned", ENTRY) as only, lab.connections("web", ENTRY) as replicas:
+        with lab.cut_off(AWAY):
+            lab.abort_clients_of("pinned", AWAY)
+            lab.until_ended(each for each in replicas if each.node == AWAY)
+
+        lab.until_ended(only)
+
+
 def test_containers_call_and_are_called_while_their_daemon_is_frozen(lab):
     lab.until_whole()
     greeting = "echo | busybox timeout 30 busybox nc -w 20 {} " + str(TARGET)

@@ -2,7 +2,7 @@
 
     a socket in a container or a router    is destroyed
     a client of a published port           is tickled once no balancer has its task, and so gets a reset
-    a socket whose peer was silent         is tickled, and gets a reset if the peer has given up meanwhile
+    either, after a silence of its peer    is tickled, and gets a reset if the peer has given up meanwhile
 
 Connections are found before the balancers change, while conntrack still says which task is behind a virtual
 IP. They are ended afterwards, so that a program that connects again at once gets another task.
@@ -48,7 +48,7 @@ class Found:
     peers: Peers
     lost: list[TcpSocket] = field(default_factory=list)
     forwarded: list[Ends] = field(default_factory=list)
-    """To lost servers, from clients that have their sockets elsewhere."""
+    """To servers that are lost or have returned, from clients that have their sockets elsewhere."""
     doubtful: list[Ends] = field(default_factory=list)
 
 
@@ -74,8 +74,12 @@ class Resets:
     async def end(self, found: Sequence[Found]) -> None:
         """Ends or checks what `find` has returned. Call it when the balancers follow the same table."""
         await _in_each(_end, found)
-        if count := sum(len(each.lost) + len(each.forwarded) for each in found):
-            log.info("reset connections whose other end is gone", connections=count)
+        if found:
+            log.info(
+                "reset or checked connections whose other end has been silent, or has ended",
+                reset=sum(len(each.lost) for each in found),
+                checked=sum(len(each.forwarded) + len(each.doubtful) for each in found),
+            )
         if tickled := [each for each in found if each.forwarded or each.doubtful]:
             self._repeats.begin(self._repeat(tickled))
 
@@ -119,11 +123,11 @@ def _find(found: Found) -> None:
                 found.lost.append(each)
         elif peer in peers.returned and not each.is_connecting:
             found.doubtful.append(each.ends)
-    own = {each.ends for each in sockets}
+    own, in_question = {each.ends for each in sockets}, peers.lost_servers | peers.returned
     found.forwarded = [
         each.at_client
         for each in connections
-        if each.is_established and each.at_server.own in peers.lost_servers and each.at_client not in own
+        if each.is_established and each.at_server.own in in_question and each.at_client not in own
     ]
 
 

@@ -8,8 +8,7 @@ Only probes count, not what the leader says of a node: a daemon may be silent wh
     for 30 s              are reset
     for 35 s                                                         are reset
 
-Servers wait longer than callers: only a client outside of the swarm could not be told later that its server
-has given up.
+The two ends decide alone, and may disagree. `resets` settles that when the path answers again.
 """
 
 from __future__ import annotations
