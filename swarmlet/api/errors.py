@@ -91,6 +91,12 @@ class TooOld(FailedPrecondition):
     kind = "too-old"
 
 
+class Overtaken(FailedPrecondition):
+    """A newer command has taken over the work that the request belongs to."""
+
+    kind = "overtaken"
+
+
 class AmbiguousAddress(InvalidArgument):
     """The host has several addresses, and none was chosen to be advertised."""
 
@@ -98,7 +104,7 @@ class AmbiguousAddress(InvalidArgument):
 
 
 _BY_CODE_NAME = {each.code_name: each for each in SwarmletError.__subclasses__()}
-_BY_KIND: dict[str, type[SwarmletError]] = {each.kind: each for each in (TooOld, AmbiguousAddress)}
+_BY_KIND: dict[str, type[SwarmletError]] = {each.kind: each for each in (TooOld, Overtaken, AmbiguousAddress)}
 
 
 def from_code(code: enum.Enum, message: str, kind: str = "") -> SwarmletError:

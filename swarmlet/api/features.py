@@ -73,6 +73,7 @@ DATA_FOLDERS_LEVEL = 7
 
 They also report the first write to an empty volume at once, and not only when its task ends.
 """
+WORK_LEVEL = 8
 
 
 class VersionTooOld(FailedPrecondition):

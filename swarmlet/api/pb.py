@@ -11,3 +11,4 @@ from swarmlet.api.v1.raft_pb2 import *  # noqa: F403
 from swarmlet.api.v1.specs_pb2 import *  # noqa: F403
 from swarmlet.api.v1.store_pb2 import *  # noqa: F403
 from swarmlet.api.v1.ttrpc_pb2 import *  # noqa: F403
+from swarmlet.api.v1.work_pb2 import *  # noqa: F403

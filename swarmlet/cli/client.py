@@ -151,6 +151,8 @@ class Client:
             channel = BlockingChannel(self._address.path, answer_bytes_max=answer_bytes_max)
         self._address.await_restart(timeout_seconds)
         self.timeout_seconds = timeout_seconds
+        self.work_id = ""
+        """The work that its changes belong to, if any: see `cli.work`."""
         self._is_patient = is_patient
         self._is_stale = stale
         services = control_pb2.DESCRIPTOR.services_by_name
@@ -236,6 +238,8 @@ class Client:
         """Makes a change exactly once, however often the call is repeated. Raises CliError."""
         self._refuse_stale_change()
         request.operation_id = os.urandom(16).hex()
+        if self.work_id and hasattr(request, "work_id"):
+            request.work_id = self.work_id
         return self._repeat(method, request, is_write=True)
 
     def once(self, method: Callable[..., Response], request: Request, least_seconds: float = 0) -> Response:

@@ -35,11 +35,28 @@ def main() -> None:
         signal.signal(signal.SIGINT, end)
         from swarmlet.cli.root import cli
 
-        cli.before_command = lambda: signal.signal(signal.SIGINT, signal.default_int_handler)
+        is_terminated = False
+
+        def terminate(*_: object) -> None:
+            """Ends the command as Ctrl-C does, so that a cancelled CI job says what it has left."""
+            nonlocal is_terminated
+            is_terminated = True
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            raise KeyboardInterrupt
+
+        def handle_signals() -> None:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            signal.signal(signal.SIGTERM, terminate)
+
+        cli.before_command = handle_signals
         try:
             cli.main(prog_name="swarmlet")
         finally:
             signal.signal(signal.SIGINT, end)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            if is_terminated:
+                # Whoever has sent it sees the process end by it.
+                signal.raise_signal(signal.SIGTERM)
             # Nor at the end, when the interpreter would look through everything again.
             gc.freeze()
     except KeyboardInterrupt:

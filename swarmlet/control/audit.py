@@ -26,6 +26,7 @@ from swarmlet.control.event_mapping import AUTHOR, events_of, is_event
 from swarmlet.control.interface import A, ControlInterface, Handling, Operation, Q, R, Stream, Unary
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.revisions import new_revisions
+from swarmlet.control.resources.work import fence
 from swarmlet.store.authors import CLIENTS, acting_as, current_author
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, Tables, unwrap
@@ -158,11 +159,17 @@ class AuditedAgents:
 
 
 def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> None:
-    """Adds to the log entry of a transaction what the history is to keep of it; see `Store.annotate`."""
+    """Adds to the log entry of a transaction what the history is to keep of it; see `Store.annotate`.
+
+    Raises Overtaken if the call belongs to work that another command has taken over.
+    """
     view = store.view
     if view.feature_level < DEPLOYMENTS_LEVEL:
         return
     call = _call_of(current_author())
+    if call is not None and isinstance(call.request, pb.BeginWorkRequest | pb.UpdateWorkRequest):
+        # The work's changes are recorded, not its bookkeeping.
+        return
     changed_fields: list[str] = []
     for written in entry.changes:
         if written.object.HasField("task"):
@@ -185,6 +192,9 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
             _add_record(entry, event, author, call)
     if call is None or call.is_recorded(store):
         return
+    # Only a call's first transaction: what the leader has begun on a node, it also completes.
+    if work_id := getattr(call.request, "work_id", ""):
+        fence(transaction, entry, work_id)
     call.attempts.append(entry.operation_id)
     if call.operation.is_stream or not entry.records:
         services = (each.object.service.id for each in entry.changes if each.object.HasField("service"))

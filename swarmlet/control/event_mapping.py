@@ -33,7 +33,7 @@ _LABEL = "com.docker.swarm."
 def is_event(change: ObjectChange) -> bool:
     """Whether users see the change: not if the cluster only updates its own records."""
     new, old = change.new, change.old
-    if isinstance(change.current, (pb.Cluster, pb.FollowedTag, pb.PushedImage)):
+    if isinstance(change.current, (pb.Cluster, pb.FollowedTag, pb.PushedImage, pb.Work)):
         return False
     if isinstance(change.current, pb.Task):
         return any(True for _ in _container_actions(old, new)) or _leaves_volumes(change)
@@ -190,6 +190,7 @@ def _name(
     | pb.Cluster
     | pb.FollowedTag
     | pb.PushedImage
+    | pb.Work
     | pb.Certificate,
 ) -> str:
     if isinstance(value, pb.Node):

@@ -219,6 +219,10 @@ class ControlInterface:
     list_snapshots = _collect(pb.ListSnapshotsRequest, pb.ListSnapshotsResponse, what="snapshots")
     export_dump = _command(pb.ExportDumpRequest, pb.VolumeAnswer, what="dump")
 
+    get_work = _read(pb.GetWorkRequest, pb.GetWorkResponse)
+    begin_work = _write(pb.BeginWorkRequest, pb.BeginWorkResponse)
+    update_work = _write(pb.UpdateWorkRequest, pb.UpdateWorkResponse)
+
     watch = _follow(pb.WatchRequest, pb.WatchResponse)
     events = _follow(pb.EventsRequest, pb.EventsResponse)
     service_logs = _collect(pb.ServiceLogsRequest, pb.ServiceLogsResponse, what="logs")

@@ -26,6 +26,7 @@ from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard import stacks
 from swarmlet.dashboard.dependencies import until_ended
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
+from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
 from swarmlet.rules.losses import describe_loss
@@ -259,14 +260,15 @@ async def _remove_stack(requested: ActionRequest) -> Warnings:
         raise NotFound(f"nothing found in stack: {stack}")
     await requested.check_losses(removed_service_ids=[service.id for service in found["service"]])
     warnings = []
-    for kind, objects in found.items():
-        if kind == "network" and objects and found["service"]:
-            await until_ended(control, [service.id for service in found["service"]])
-        for each in objects:
-            try:
-                await send_request(control, f"remove_{kind}", **{f"{kind}_id": each.id})
-            except SwarmletError as error:
-                warnings.append(f"{each.spec.name} stays: {error.message}")
+    async with recorded(control, stack, "rm") as cluster:
+        for kind, objects in found.items():
+            if kind == "network" and objects and found["service"]:
+                await until_ended(control, [service.id for service in found["service"]])
+            for each in objects:
+                try:
+                    await cluster(f"remove_{kind}", **{f"{kind}_id": each.id})
+                except SwarmletError as error:
+                    warnings.append(f"{each.spec.name} stays: {error.message}")
     return warnings
 
 
@@ -281,7 +283,7 @@ async def _roll_back_stack(requested: ActionRequest) -> Warnings:
     losses = [*map(describe_loss, await losses_of_plan(cluster, plan))]
     if requested.body.get("askFirst") is True and (losses or plan.warnings[1:]):
         raise _Unconfirmed(*losses, *plan.warnings)
-    return await stacks.carry_out(plan, requested.control, losses)
+    return await stacks.carry_out(plan, requested.control, losses, "rollback")
 
 
 ACTIONS: Final[Mapping[str, Action]] = {

@@ -19,6 +19,7 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard.dependencies import PageProgress
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
+from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
 from swarmlet.manager.losses.older_managers import losses_from_listings
 from swarmlet.monitoring.rows import Row
@@ -77,17 +78,20 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     """
     plan, _, warnings = await _plan(body, node, worker)
     warnings += map(describe_loss, await losses_of_plan(cluster_of(control), plan))
-    return await carry_out(plan, control, warnings)
+    return await carry_out(plan, control, warnings, "edit")
 
 
-async def carry_out(plan: DeploymentPlan, control: ControlInterface, warnings: list[str]) -> list[str]:
-    """Returns `warnings` with those of the deployment. Raises SwarmletError."""
-    async with PageProgress(control, plan.stack.name) as progress:
+async def carry_out(
+    plan: DeploymentPlan, control: ControlInterface, warnings: list[str], verb: str
+) -> list[str]:
+    """Returns `warnings` with those of the deployment. `verb` is that of `recorded`. Raises SwarmletError."""
+    name = plan.stack.name
+    async with recorded(control, name, verb) as cluster, PageProgress(control, name) as progress:
         progress.warnings += warnings
-        deployment = Deployment(plan, partial(send_request, control), progress, is_edit=True)
+        deployment = Deployment(plan, cluster, progress, is_edit=True)
         await deployment.run()
-    if deployment.refused:
-        raise FailedPrecondition("\n".join(deployment.refused.values()))
+        if deployment.refused:
+            raise FailedPrecondition("\n".join(deployment.refused.values()))
     return progress.warnings
 
 

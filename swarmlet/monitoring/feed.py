@@ -43,7 +43,7 @@ EVENTS_AT_ONCE: Final = 300
 """Events handled before other work gets a turn on the event loop: some 10 ms."""
 PACKED_FROM_BYTES: Final = 16 * 1024
 
-EVERYTHING: Final = pb.WatchRequest(kinds=(*ROWS, "cluster"))
+EVERYTHING: Final = pb.WatchRequest(kinds=(*ROWS, "cluster", "work"))
 
 log = structlog.get_logger(__name__)
 

@@ -31,9 +31,13 @@ async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
             raise
         view_model, is_current = await _read(node, STALE), False
     view_model.set_quorum_status(await standing_of(node, NO_STANDING))
-    view_model.changes(time.time(), is_complete=True)
+    now = time.time()
+    view_model.changes(now, is_complete=True)
     return pb.ListProblemsResponse(
-        problems=map(_message, view_model.problems), is_current=is_current, **view_model.totals()._asdict()
+        problems=map(_message, view_model.problems),
+        is_current=is_current,
+        under_way=view_model.work.under_way(now),
+        **view_model.totals()._asdict(),
     )
 
 

@@ -26,6 +26,7 @@ from swarmlet.monitoring.problems.images import image_problems
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
+from swarmlet.monitoring.problems.work import WorkProblems
 from swarmlet.monitoring.rollouts import Rollouts, is_under_way
 from swarmlet.monitoring.rows import ROWS, Row
 
@@ -55,6 +56,7 @@ class ViewModel:
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._service_problems: dict[str, Problem] = {}
         self._backups = BackupProblems()
+        self.work = WorkProblems()
         self._vxlan_port = VXLAN_PORT
         self._heartbeat_seconds = 0.0
         self._rollouts = Rollouts()
@@ -72,6 +74,7 @@ class ViewModel:
         for event in events:
             kind = str(event.object.WhichOneof("object"))
             self._backups.apply(event)
+            self.work.apply(event)
             if kind == "cluster":
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
                 self._heartbeat_seconds = event.object.cluster.spec.dispatcher.heartbeat_period_ns / 1e9
@@ -249,6 +252,7 @@ class ViewModel:
                 *image_problems(services, self._rows["followed_tag"].values()),
                 *self._backups.problems(now, self._service_problems),
                 *filter(None, certificates),
+                *self.work.problems(now),
                 *self._service_problems.values(),
             ]
         )

@@ -75,8 +75,6 @@ class Deployment:
         self.pending = {change.key: change for change in (*plan.services, *plan.other_users)}
         """The services that have not been reached."""
         self._id = ""
-        self._versions: dict[str, int] = {}
-        """By id, the revisions with which it has left the services."""
         self.has_revised = False
         """Whether it has given an existing service a new revision."""
         self.refused: dict[str, str] = {}
@@ -119,20 +117,6 @@ class Deployment:
         while self.pending:
             await self._deploy_next(postponed)
         await self._finish_moves()
-
-    async def overtaken(self) -> list[str]:
-        """The names of the services that a deployment of other files has changed after this one."""
-        found = []
-        for service_id, version in self._versions.items():
-            with suppress(NotFound):
-                service = (await self._cluster("get_service", reference=service_id)).service
-                if service.spec_version.index == version:
-                    continue
-                revisions = (await self._cluster("list_revisions", reference=service_id)).revisions
-                later = sorted((each.number, each.deployment.id) for each in revisions if each.deployment.id)
-                if later and later[-1][0] > version and later[-1][1] != self._id:
-                    found.append(service.spec.name)
-        return found
 
     def _moves_from(self, service: pb.Service | None, handover: Handover) -> list[RouteMove]:
         source_id = "" if service is None else service.id
@@ -292,7 +276,6 @@ class Deployment:
         return await attempt()
 
     def _follow(self, key: str, service: pb.Service, *, is_changed: bool) -> None:
-        self._versions[service.id] = service.spec_version.index
         must_complete = key in self._plan.stack.completing
         self._progress.follow(key, service, is_changed=is_changed, must_complete=must_complete)
 

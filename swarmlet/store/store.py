@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -83,7 +83,7 @@ class Store:
         self._now = now
         self._rng = rng
         self.annotate: Callable[[Transaction, pb.Transaction], None] = lambda _transaction, _entry: None
-        """Adds to a transaction's log entry what the history keeps of it. Set by `control`."""
+        """Adds to a transaction's log entry its history and its fence, or refuses it. Set by `control`."""
         self.applied_index = 0
         self.time_slicer = TimeSlicer()
         """For long computations on this state."""
@@ -161,7 +161,10 @@ class Store:
 
     async def record(self, *, operation_id: str = "") -> None:
         """Commits nothing but what `annotate` adds: for a call that changes no object. Raises as `update`."""
-        await self._commit(self._begin(), operation_id)
+        for _ in range(RETRIES_MAX - 1):
+            with suppress(Conflict):
+                return await self._commit(self._begin(), operation_id)
+        return await self._commit(self._begin(), operation_id)
 
     async def batch(self, units: Iterable[Unit]) -> int:
         """Commits many independent units in as few transactions as the limits allow.

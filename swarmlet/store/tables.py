@@ -36,6 +36,7 @@ StoredObject = (
     | pb.VolumeClaim
     | pb.FollowedTag
     | pb.PushedImage
+    | pb.Work
 )
 T = TypeVar(
     "T",
@@ -50,6 +51,7 @@ T = TypeVar(
     pb.VolumeClaim,
     pb.FollowedTag,
     pb.PushedImage,
+    pb.Work,
 )
 
 M = TypeVar("M", bound=Message)
@@ -321,6 +323,7 @@ class Tables:
         )
         self.followed_tags = Table(pb.FollowedTag, unique_name=lambda t: t.spec.name)
         self.pushed_images = Table(pb.PushedImage, unique_name=lambda i: i.spec.name)
+        self.work = Table(pb.Work, unique_name=lambda w: w.spec.name)
         # Every table above; snapshots have them in the same order.
         tables: list[Table[Any]] = list(vars(self).values())
         self._by_type: dict[type[StoredObject], Table[Any]] = {table.content: table for table in tables}

@@ -14,6 +14,8 @@ with UNAVAILABLE and the trailer "swarmlet-majority-lost".
 
 Writes take an operation_id chosen by the caller: repeating a call with the
 same id after an unknown outcome does it once.
+
+A request with a work_id is carried out only while that Work is the current one of its subject.
 """
 
 from collections import abc as _abc
@@ -198,6 +200,7 @@ class UpdateClusterRequest(_message.Message):
     ROUTER_PULL_AUTH_FIELD_NUMBER: _builtins.int
     RESUME_SCHEDULES_FIELD_NUMBER: _builtins.int
     RELEASE_TASKS_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     version: _builtins.int
     rotate_worker_token: _builtins.bool
@@ -211,6 +214,7 @@ class UpdateClusterRequest(_message.Message):
     """Ends the pause that began with `swarm restore`."""
     release_tasks: _builtins.bool
     """Clears Recovery.holds_tasks."""
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     def __init__(
@@ -226,10 +230,11 @@ class UpdateClusterRequest(_message.Message):
         router_pull_auth: _builtins.bytes = ...,
         resume_schedules: _builtins.bool = ...,
         release_tasks: _builtins.bool = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "release_tasks", b"release_tasks", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url", "notify_url", b"notify_url", "operation_id", b"operation_id", "release_tasks", b"release_tasks", "resume_schedules", b"resume_schedules", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__notify_url: _TypeAlias = _typing.Literal["notify_url"]  # noqa: Y015
     _WhichOneofArgType__notify_url: _TypeAlias = _typing.Literal["_notify_url", b"_notify_url"]  # noqa: Y015
@@ -391,6 +396,7 @@ class UpdateNodeRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     node_id: _builtins.str
     version: _builtins.int
@@ -398,6 +404,7 @@ class UpdateNodeRequest(_message.Message):
     """Demotes also a manager whose vote the others cannot do without now."""
     losses_shown: _builtins.bool
     """As in UpdateServiceRequest."""
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.NodeSpec: ...
     def __init__(
@@ -409,10 +416,11 @@ class UpdateNodeRequest(_message.Message):
         spec: _specs_pb2.NodeSpec | None = ...,
         force: _builtins.bool = ...,
         losses_shown: _builtins.bool = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "losses_shown", b"losses_shown", "node_id", b"node_id", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "losses_shown", b"losses_shown", "node_id", b"node_id", "operation_id", b"operation_id", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -453,11 +461,13 @@ class RemoveNodeRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     node_id: _builtins.str
     force: _builtins.bool
     losses_shown: _builtins.bool
     """As in UpdateServiceRequest."""
+    work_id: _builtins.str
     def __init__(
         self,
         *,
@@ -465,10 +475,11 @@ class RemoveNodeRequest(_message.Message):
         node_id: _builtins.str = ...,
         force: _builtins.bool = ...,
         losses_shown: _builtins.bool = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "losses_shown", b"losses_shown", "node_id", b"node_id", "operation_id", b"operation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "losses_shown", b"losses_shown", "node_id", b"node_id", "operation_id", b"operation_id", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -588,8 +599,10 @@ class CreateServiceRequest(_message.Message):
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     losses_shown: _builtins.bool
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -606,10 +619,11 @@ class CreateServiceRequest(_message.Message):
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
         losses_shown: _builtins.bool = ...,
         deployment: _history_pb2.Deployment | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "spec", b"spec", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -656,6 +670,7 @@ class UpdateServiceRequest(_message.Message):
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
     version: _builtins.int
@@ -668,6 +683,7 @@ class UpdateServiceRequest(_message.Message):
     """Keep the spec, and let its rollout go on beyond the canaries."""
     losses_shown: _builtins.bool
     """The client has shown the losses of this change, so the warnings leave them out."""
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -694,10 +710,11 @@ class UpdateServiceRequest(_message.Message):
         losses_shown: _builtins.bool = ...,
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
         deployment: _history_pb2.Deployment | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -736,17 +753,20 @@ class RemoveServiceRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SERVICE_ID_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     service_id: _builtins.str
+    work_id: _builtins.str
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         service_id: _builtins.str = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "service_id", b"service_id", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1217,7 +1237,9 @@ class CreateConfigRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.ConfigSpec: ...
     def __init__(
@@ -1225,10 +1247,11 @@ class CreateConfigRequest(_message.Message):
         *,
         operation_id: _builtins.str = ...,
         spec: _specs_pb2.ConfigSpec | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1272,6 +1295,7 @@ class UpdateConfigRequest(_message.Message):
     FROM_STACK_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     DEFERRED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     config_id: _builtins.str
     version: _builtins.int
@@ -1280,6 +1304,7 @@ class UpdateConfigRequest(_message.Message):
     and from feature level 4 on the stack's own services are left to the deployment.
     """
     force: _builtins.bool
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.ConfigSpec: ...
     @_builtins.property
@@ -1296,10 +1321,11 @@ class UpdateConfigRequest(_message.Message):
         from_stack: _builtins.bool = ...,
         force: _builtins.bool = ...,
         deferred_service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "deferred_service_ids", b"deferred_service_ids", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "deferred_service_ids", b"deferred_service_ids", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1342,17 +1368,20 @@ class RemoveConfigRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     CONFIG_ID_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     config_id: _builtins.str
+    work_id: _builtins.str
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         config_id: _builtins.str = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "operation_id", b"operation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_id", b"config_id", "operation_id", b"operation_id", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1471,7 +1500,9 @@ class CreateSecretRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.SecretSpec: ...
     def __init__(
@@ -1479,10 +1510,11 @@ class CreateSecretRequest(_message.Message):
         *,
         operation_id: _builtins.str = ...,
         spec: _specs_pb2.SecretSpec | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1523,12 +1555,14 @@ class UpdateSecretRequest(_message.Message):
     FROM_STACK_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     DEFERRED_SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     secret_id: _builtins.str
     version: _builtins.int
     from_stack: _builtins.bool
     """As in UpdateConfigRequest."""
     force: _builtins.bool
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.SecretSpec: ...
     @_builtins.property
@@ -1543,10 +1577,11 @@ class UpdateSecretRequest(_message.Message):
         from_stack: _builtins.bool = ...,
         force: _builtins.bool = ...,
         deferred_service_ids: _abc.Iterable[_builtins.str] | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deferred_service_ids", b"deferred_service_ids", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "secret_id", b"secret_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deferred_service_ids", b"deferred_service_ids", "force", b"force", "from_stack", b"from_stack", "operation_id", b"operation_id", "secret_id", b"secret_id", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1589,17 +1624,20 @@ class RemoveSecretRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SECRET_ID_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     secret_id: _builtins.str
+    work_id: _builtins.str
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         secret_id: _builtins.str = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "secret_id", b"secret_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "secret_id", b"secret_id", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1973,7 +2011,9 @@ class CreateNetworkRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
+    work_id: _builtins.str
     @_builtins.property
     def spec(self) -> _specs_pb2.NetworkSpec: ...
     def __init__(
@@ -1981,10 +2021,11 @@ class CreateNetworkRequest(_message.Message):
         *,
         operation_id: _builtins.str = ...,
         spec: _specs_pb2.NetworkSpec | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation_id", b"operation_id", "spec", b"spec", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2022,17 +2063,20 @@ class RemoveNetworkRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     NETWORK_ID_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     network_id: _builtins.str
+    work_id: _builtins.str
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         network_id: _builtins.str = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_id", b"network_id", "operation_id", b"operation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_id", b"network_id", "operation_id", b"operation_id", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2196,6 +2240,7 @@ class RestoreVolumeRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     KEPT_NAME_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     replica: _builtins.int
     node: _builtins.str
@@ -2206,6 +2251,7 @@ class RestoreVolumeRequest(_message.Message):
     """Instead of a backup: the volume in which an earlier restore has kept the former data.
     From feature level 6 on also the one that "compose import" has filled; `name` may then be a path.
     """
+    work_id: _builtins.str
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp:
         """Absent: the newest snapshot."""
@@ -2219,10 +2265,11 @@ class RestoreVolumeRequest(_message.Message):
         at: _timestamp_pb2.Timestamp | None = ...,
         origin: _builtins.str = ...,
         kept_name: _builtins.str = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "kept_name", b"kept_name", "name", b"name", "node", b"node", "origin", b"origin", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "kept_name", b"kept_name", "name", b"name", "node", b"node", "origin", b"origin", "replica", b"replica", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2526,6 +2573,7 @@ class ClaimVolumeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     EXPECTED_HOSTNAME_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     name: _builtins.str
     replica: _builtins.int
@@ -2536,6 +2584,7 @@ class ClaimVolumeRequest(_message.Message):
     """Also if the volume is claimed for another node, only other nodes have it, or this copy is superseded."""
     expected_hostname: _builtins.str
     """In place of `node`: a host that has the volume, and is still to join. The claim then follows it."""
+    work_id: _builtins.str
     @_builtins.property
     def owner(self) -> _objects_pb2.UnnamedVolume:
         """Of an imported volume without a name: the slot whose tasks mount it, and where. From feature level 6 on."""
@@ -2550,10 +2599,11 @@ class ClaimVolumeRequest(_message.Message):
         force: _builtins.bool = ...,
         expected_hostname: _builtins.str = ...,
         owner: _objects_pb2.UnnamedVolume | None = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_hostname", b"expected_hostname", "force", b"force", "name", b"name", "node", b"node", "operation_id", b"operation_id", "owner", b"owner", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_hostname", b"expected_hostname", "force", b"force", "name", b"name", "node", b"node", "operation_id", b"operation_id", "owner", b"owner", "replica", b"replica", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2664,10 +2714,12 @@ class ImportVolumeRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     ALLOWS_OUTSIDE_LINKS_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node: _builtins.str
     allows_outside_links: _builtins.bool
     data: _builtins.bytes
+    work_id: _builtins.str
     def __init__(
         self,
         *,
@@ -2675,10 +2727,11 @@ class ImportVolumeRequest(_message.Message):
         node: _builtins.str = ...,
         allows_outside_links: _builtins.bool = ...,
         data: _builtins.bytes = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_outside_links", b"allows_outside_links", "data", b"data", "name", b"name", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_outside_links", b"allows_outside_links", "data", b"data", "name", b"name", "node", b"node", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2690,17 +2743,20 @@ class RemoveVolumeRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    WORK_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node: _builtins.str
+    work_id: _builtins.str
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         node: _builtins.str = ...,
+        work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node", b"node", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4842,6 +4898,7 @@ class ListProblemsResponse(_message.Message):
     READY_NODES_FIELD_NUMBER: _builtins.int
     WANTED_TASKS_FIELD_NUMBER: _builtins.int
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
+    UNDER_WAY_FIELD_NUMBER: _builtins.int
     is_current: _builtins.bool
     """Whether the leader has confirmed the state that was judged. If not, problems may be missing."""
     nodes: _builtins.int
@@ -4853,6 +4910,10 @@ class ListProblemsResponse(_message.Message):
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedProblem]:
         """The worst first."""
 
+    @_builtins.property
+    def under_way(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Describes the commands of several steps that still run."""
+
     def __init__(
         self,
         *,
@@ -4862,10 +4923,11 @@ class ListProblemsResponse(_message.Message):
         ready_nodes: _builtins.int = ...,
         wanted_tasks: _builtins.int = ...,
         running_tasks: _builtins.int = ...,
+        under_way: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_current", b"is_current", "nodes", b"nodes", "problems", b"problems", "ready_nodes", b"ready_nodes", "running_tasks", b"running_tasks", "wanted_tasks", b"wanted_tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_current", b"is_current", "nodes", b"nodes", "problems", b"problems", "ready_nodes", b"ready_nodes", "running_tasks", b"running_tasks", "under_way", b"under_way", "wanted_tasks", b"wanted_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ import warnings
 
 from swarmlet.api.v1 import control_pb2 as swarmlet_dot_api_dot_v1_dot_control__pb2
 from swarmlet.api.v1 import operations_pb2 as swarmlet_dot_api_dot_v1_dot_operations__pb2
+from swarmlet.api.v1 import work_pb2 as swarmlet_dot_api_dot_v1_dot_work__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -339,6 +340,21 @@ class ControlStub:
                 '/swarmlet.v1.Control/RunTask',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
+                _registered_method=True)
+        self.GetWork = channel.unary_unary(
+                '/swarmlet.v1.Control/GetWork',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_work__pb2.GetWorkRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_work__pb2.GetWorkResponse.FromString,
+                _registered_method=True)
+        self.BeginWork = channel.unary_unary(
+                '/swarmlet.v1.Control/BeginWork',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_work__pb2.BeginWorkRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_work__pb2.BeginWorkResponse.FromString,
+                _registered_method=True)
+        self.UpdateWork = channel.unary_unary(
+                '/swarmlet.v1.Control/UpdateWork',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_work__pb2.UpdateWorkRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_work__pb2.UpdateWorkResponse.FromString,
                 _registered_method=True)
         self.RecordBackup = channel.unary_unary(
                 '/swarmlet.v1.Control/RecordBackup',
@@ -766,6 +782,24 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetWork(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BeginWork(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateWork(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordBackup(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1140,6 +1174,21 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RunTask,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.SerializeToString,
+            ),
+            'GetWork': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetWork,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_work__pb2.GetWorkRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_work__pb2.GetWorkResponse.SerializeToString,
+            ),
+            'BeginWork': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeginWork,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_work__pb2.BeginWorkRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_work__pb2.BeginWorkResponse.SerializeToString,
+            ),
+            'UpdateWork': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateWork,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_work__pb2.UpdateWorkRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_work__pb2.UpdateWorkResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -2844,6 +2893,87 @@ class Control:
             '/swarmlet.v1.Control/RunTask',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RunTaskRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_operations__pb2.ExecOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetWork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/GetWork',
+            swarmlet_dot_api_dot_v1_dot_work__pb2.GetWorkRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_work__pb2.GetWorkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BeginWork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/BeginWork',
+            swarmlet_dot_api_dot_v1_dot_work__pb2.BeginWorkRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_work__pb2.BeginWorkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateWork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/UpdateWork',
+            swarmlet_dot_api_dot_v1_dot_work__pb2.UpdateWorkRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_work__pb2.UpdateWorkResponse.FromString,
             options,
             channel_credentials,
             insecure,

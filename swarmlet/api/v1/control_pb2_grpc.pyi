@@ -14,12 +14,15 @@ with UNAVAILABLE and the trailer "swarmlet-majority-lost".
 
 Writes take an operation_id chosen by the caller: repeating a call with the
 same id after an unknown outcome does it once.
+
+A request with a work_id is carried out only while that Work is the current one of its subject.
 """
 
 from collections import abc as _abc
 from grpc import aio as _aio
 from swarmlet.api.v1 import control_pb2 as _control_pb2
 from swarmlet.api.v1 import operations_pb2 as _operations_pb2
+from swarmlet.api.v1 import work_pb2 as _work_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -106,6 +109,9 @@ class ControlStub:
     DiagnoseNetworks: _grpc.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]
     Exec: _grpc.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]
     RunTask: _grpc.StreamStreamMultiCallable[_control_pb2.RunTaskRequest, _operations_pb2.ExecOutput]
+    GetWork: _grpc.UnaryUnaryMultiCallable[_work_pb2.GetWorkRequest, _work_pb2.GetWorkResponse]
+    BeginWork: _grpc.UnaryUnaryMultiCallable[_work_pb2.BeginWorkRequest, _work_pb2.BeginWorkResponse]
+    UpdateWork: _grpc.UnaryUnaryMultiCallable[_work_pb2.UpdateWorkRequest, _work_pb2.UpdateWorkResponse]
     RecordBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]
     RecordExec: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]
     ServiceStats: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]
@@ -183,6 +189,9 @@ class ControlAsyncStub(ControlStub):
     DiagnoseNetworks: _aio.UnaryStreamMultiCallable[_control_pb2.DiagnoseNetworksRequest, _control_pb2.DiagnoseNetworksResponse]  # type: ignore[assignment]
     Exec: _aio.StreamStreamMultiCallable[_control_pb2.ExecRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
     RunTask: _aio.StreamStreamMultiCallable[_control_pb2.RunTaskRequest, _operations_pb2.ExecOutput]  # type: ignore[assignment]
+    GetWork: _aio.UnaryUnaryMultiCallable[_work_pb2.GetWorkRequest, _work_pb2.GetWorkResponse]  # type: ignore[assignment]
+    BeginWork: _aio.UnaryUnaryMultiCallable[_work_pb2.BeginWorkRequest, _work_pb2.BeginWorkResponse]  # type: ignore[assignment]
+    UpdateWork: _aio.UnaryUnaryMultiCallable[_work_pb2.UpdateWorkRequest, _work_pb2.UpdateWorkResponse]  # type: ignore[assignment]
     RecordBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]  # type: ignore[assignment]
     RecordExec: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordExecRequest, _control_pb2.RecordExecResponse]  # type: ignore[assignment]
     ServiceStats: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceStatsRequest, _control_pb2.ServiceStatsResponse]  # type: ignore[assignment]
@@ -623,6 +632,27 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_control_pb2.RunTaskRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_operations_pb2.ExecOutput], _abc.AsyncIterator[_operations_pb2.ExecOutput]]: ...
+
+    @_abc_1.abstractmethod
+    def GetWork(
+        self,
+        request: _work_pb2.GetWorkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_work_pb2.GetWorkResponse, _abc.Awaitable[_work_pb2.GetWorkResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def BeginWork(
+        self,
+        request: _work_pb2.BeginWorkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_work_pb2.BeginWorkResponse, _abc.Awaitable[_work_pb2.BeginWorkResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def UpdateWork(
+        self,
+        request: _work_pb2.UpdateWorkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_work_pb2.UpdateWorkResponse, _abc.Awaitable[_work_pb2.UpdateWorkResponse]]: ...
 
     @_abc_1.abstractmethod
     def RecordBackup(

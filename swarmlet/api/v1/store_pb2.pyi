@@ -11,6 +11,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from swarmlet.api.v1 import history_pb2 as _history_pb2
 from swarmlet.api.v1 import objects_pb2 as _objects_pb2
+from swarmlet.api.v1 import work_pb2 as _work_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -54,6 +55,7 @@ class StoreObject(_message.Message):
     VOLUME_CLAIM_FIELD_NUMBER: _builtins.int
     FOLLOWED_TAG_FIELD_NUMBER: _builtins.int
     PUSHED_IMAGE_FIELD_NUMBER: _builtins.int
+    WORK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> _objects_pb2.Cluster: ...
     @_builtins.property
@@ -76,6 +78,8 @@ class StoreObject(_message.Message):
     def followed_tag(self) -> _objects_pb2.FollowedTag: ...
     @_builtins.property
     def pushed_image(self) -> _objects_pb2.PushedImage: ...
+    @_builtins.property
+    def work(self) -> _work_pb2.Work: ...
     def __init__(
         self,
         *,
@@ -90,12 +94,13 @@ class StoreObject(_message.Message):
         volume_claim: _objects_pb2.VolumeClaim | None = ...,
         followed_tag: _objects_pb2.FollowedTag | None = ...,
         pushed_image: _objects_pb2.PushedImage | None = ...,
+        work: _work_pb2.Work | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "pushed_image", b"pushed_image", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "pushed_image", b"pushed_image", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "pushed_image", b"pushed_image", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster", b"cluster", "config", b"config", "followed_tag", b"followed_tag", "network", b"network", "node", b"node", "object", b"object", "pushed_image", b"pushed_image", "secret", b"secret", "service", b"service", "task", b"task", "volume_claim", b"volume_claim", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "service", "task", "network", "secret", "config", "certificate", "volume_claim", "followed_tag", "pushed_image"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "service", "task", "network", "secret", "config", "certificate", "volume_claim", "followed_tag", "pushed_image", "work"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

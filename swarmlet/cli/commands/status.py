@@ -53,10 +53,13 @@ def status(ctx: click.Context, template: str | None) -> None:
         now = datetime.now(UTC)
         click.echo("\n\n".join("\n".join(_describe(each, now)) for each in report.problems))
     elif is_well:
+        verdict = "No problem so far" if report.under_way else "All is well"
         click.echo(
-            f"All is well: {report.ready_nodes} of {counted(report.nodes, 'node')} ready, "
+            f"{verdict}: {report.ready_nodes} of {counted(report.nodes, 'node')} ready, "
             f"{report.running_tasks} of {counted(report.wanted_tasks, 'task')} running."
         )
+        for line in report.under_way:
+            click.echo(f"Under way: {one_line(line)}")
     if not report.is_current:
         click.echo(f"{'' if report.problems else 'No problem is known. '}{_NOT_CURRENT}", err=True)
     ctx.exit(0 if is_well else 1)

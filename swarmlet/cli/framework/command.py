@@ -29,6 +29,8 @@ from swarmlet.util.plurals import counted
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 FALSE_PREFIX = "--false-"
+TYPED_WORDS = "swarmlet.typed"
+"""In the context's `meta`: the words that each group has got, from the root on."""
 
 
 class UsageError(CliError):
@@ -351,6 +353,7 @@ class Group(click.Group):
         if not args and not ctx.resilient_parsing:
             click.echo(ctx.get_help())
             ctx.exit()
+        ctx.meta.setdefault(TYPED_WORDS, []).append([*args])
         return super().parse_args(ctx, args)
 
     def resolve_command(

@@ -21,6 +21,7 @@ from swarmlet.cli.migration.plan import MigrationPlan, make_plan, role_constrain
 from swarmlet.cli.migration.secrets import read_secrets
 from swarmlet.cli.migration.source import DockerSwarm, attached_containers, hostname_of, read_swarm
 from swarmlet.cli.requests import kind_of, warn
+from swarmlet.cli.work import importing
 from swarmlet.control.validation.import_guard import WAITS_FOR
 from swarmlet.rules.volumes import expected_node_id
 
@@ -38,8 +39,11 @@ def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -
         read_secrets(manager, [each for each in swarm.secrets if each["Spec"]["Name"] not in known])
         plan = make_plan(swarm, client.find(pb.Node))
     fail_with(conflicts(client, plan, joined_hosts(client)))
-    client.update(pb.Cluster, None, lambda it: it.spec.labels.update({MANAGER_LABEL: str(manager.host)}))
-    apply_plan(client, plan, with_registry_auth=with_registry_auth)
+    with importing(client) as recorded:
+        recorded.update(
+            pb.Cluster, None, lambda it: it.spec.labels.update({MANAGER_LABEL: str(manager.host)})
+        )
+        apply_plan(recorded, plan, with_registry_auth=with_registry_auth)
     if remaining := sorted(set(map(hostname_of, swarm.nodes)) - joined_hosts(client).keys()):
         command = "swarmlet node add --leave-docker-swarm USER@HOST"
         click.echo(f'To move {", ".join(remaining)}, run "{command}" for each.')

@@ -9,7 +9,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from copy import deepcopy
 from typing import TypeVar
 
@@ -30,6 +30,7 @@ from swarmlet.cli.remote import session
 from swarmlet.cli.remote.discovery import SSH_LABEL as SSH_LABEL
 from swarmlet.cli.remote.discovery import leads_to as leads_to
 from swarmlet.cli.requests import warn
+from swarmlet.cli.work import Work
 
 _MEMBERSHIP_TIMEOUT_SECONDS = 60.0
 _READY_TIMEOUT_SECONDS = 120.0
@@ -140,11 +141,13 @@ def add_nodes(
     *,
     role: str,
     kernel_settings: bool,
+    is_recorded: bool = True,
 ) -> Client:
     """Adds the hosts in parallel, each in place of a Down node with its name or address. Raises CliError.
 
     Without a `role`, a member keeps its own, a replacement gets that of the former node, and others are
-    workers. The leader lets new managers vote one at a time.
+    workers. The leader lets new managers vote one at a time. `is_recorded`: the swarm keeps the command's
+    words as those that finish the work.
     """
     client = options.connect()
     cluster = client.get(pb.Cluster)
@@ -152,6 +155,7 @@ def add_nodes(
         warn([f"WARNING: new nodes get version {version.current()}, and the manager has {running}"])
     former: dict[Host, list[pb.Node]] = {}
     context_lock = threading.Lock()
+    work = {host: Work(client, f"host {str(host).rpartition('@')[2]}") for host in hosts}
 
     def check(host: Host) -> None:
         host.check()
@@ -162,10 +166,13 @@ def add_nodes(
         former[host] = replace.find_former(client, host)
 
     def add(host: Host) -> None:
+        client = work[host].client
         if host.membership is None:
             host.install(kernel_settings=kernel_settings)
         else:
             host.admit()
+        # Hosts know no fence, and an installation takes long.
+        work[host].update()
         node = _enroll(client, options, host, request, role or replace.role_of(former[host]), former[host])
         with host.step("update the context"), context_lock:
             if node.spec.role == pb.NODE_ROLE_MANAGER:
@@ -175,6 +182,7 @@ def add_nodes(
         with host.step("remove the former node"):
             for each in former[host]:
                 replace.remove(client, each, node)
+        work[host].finish()
         now = word_of(pb.NodeRole, node.spec.role)
         click.echo(
             f"{host} is a {now} of the swarm." if host.membership else f"{host} joined the swarm as a {now}."
@@ -185,7 +193,10 @@ def add_nodes(
     # Nothing is changed unless all can be added.
     fail_with(parallel_failures_of(check, hosts))
     replace.check_distinct(former.values())
-    fail_with(parallel_failures_of(add, hosts))
+    with ExitStack() as open_work:
+        for each in work.values() if is_recorded else ():
+            open_work.enter_context(each).begin()
+        fail_with(parallel_failures_of(add, hosts))
     return client
 
 

@@ -19,9 +19,13 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.paths import default_host
 from swarmlet.cli.provision import upgrade
-from swarmlet.cli.provision.rolling import RollingRestart, is_begun
+from swarmlet.cli.provision.rolling import RollingRestart
+from swarmlet.cli.work import Work
+from swarmlet.rules.work import is_begun
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
+_RESTART_SECONDS = 120
+"""How long the node keeps its turn between the steps `begin` and `finish`, when no command runs."""
 _DOWNGRADE_ADVICE = "use a newer release, or set swarmlet_allow_downgrade"
 
 
@@ -69,9 +73,13 @@ def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
     """Returns when the node's daemon may be restarted."""
     node = restart.client.get(pb.Node, node_id)
     upgrade.lengthen_heartbeat(restart.client)
-    restart.begin(node, _Progress())
-    if drain:
-        restart.drain(node, _Progress())
+    with _work_on(restart, node) as work:
+        work.begin([node_id])
+        restart.begin(node, _Progress())
+        if drain:
+            restart.drain(node, _Progress())
+        restart.confirm(node, _Progress())
+        work.hand_on(_RESTART_SECONDS)
 
 
 @steps.command()
@@ -80,7 +88,9 @@ def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
 @click.pass_obj
 def finish(restart: RollingRestart, node_id: str, version: str) -> None:
     """Returns when the node and the services are back."""
-    restart.finish(node_id, _Progress(), version)
+    with _work_on(restart, restart.client.get(pb.Node, node_id)) as work:
+        work.begin([node_id], is_quiet=True)
+        restart.finish(node_id, _Progress(), version)
 
 
 @steps.command("clean-up")
@@ -88,6 +98,11 @@ def finish(restart: RollingRestart, node_id: str, version: str) -> None:
 def clean_up(restart: RollingRestart) -> None:
     """Restores the swarm's settings, also after a failure."""
     upgrade.restore_heartbeat(restart.client)
+
+
+def _work_on(restart: RollingRestart, node: pb.Node) -> Work:
+    name = node.description.hostname or node.id
+    return restart.open_work("upgrade", [name], words=("node", "upgrade", name))
 
 
 class _Progress:

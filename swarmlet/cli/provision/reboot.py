@@ -20,16 +20,12 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
-from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_notices
+from swarmlet.cli.provision.rolling import RollingRestart, how_to_skip, unlock_notices
 from swarmlet.cli.provision.upgrade import announces_restarts
 from swarmlet.cli.remote.session import SshFailed
 from swarmlet.cli.requests import warn
 from swarmlet.rules.losses import describe_loss, loses_data
-
-_REBOOT_LABEL = "swarmlet.reboot"
-"""From a node's turn to the end of the run: the time, and the id of the boot that is to end."""
-_RESUME_SECONDS = 24 * 3600
-"""Older labels are from a run that was given up, and do not count."""
+from swarmlet.rules.work import REBOOT_LABEL, RESUME_SECONDS, is_begun
 
 
 def reboot_nodes(
@@ -40,10 +36,14 @@ def reboot_nodes(
     `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
     """
     restart = RollingRestart(options, timeout_seconds)
+    work = restart.open_work("reboot", names)
     client = restart.client
     hosts = _find_hosts(restart, options, names)
     nodes = {node.id: node for node in client.find(pb.Node)}
-    due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id])}
+    earlier = next(
+        (each for each in work.left if time.time() - each.expires_at.seconds < RESUME_SECONDS), None
+    )
+    due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id], earlier)}
     _refuse_old_versions(nodes, due)
     losses = _check_data(client, (nodes[node_id] for node_id in due), force=force)
     for node_id, host in hosts.items():
@@ -56,23 +56,28 @@ def reboot_nodes(
     warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
     for line in [*waiting, *_manager_notices(client, nodes, due)]:
         click.echo(line, err=True)
-    for node in restart.in_order(due):
-        host = hosts[node.id]
-        restart.begin(node, host)
-        restart.wait_for_budgets(node, host)
-        _reboot(restart, node, host)
-        restart.finish(node.id, host)
-        click.echo(f"{node.description.hostname} was rebooted.")
-    for node_id in hosts:
-        restart.label(node_id, _REBOOT_LABEL, None)
+    with work:
+        work.begin(due)
+        for node in restart.in_order(due):
+            host = hosts[node.id]
+            restart.begin(node, host)
+            restart.wait_for_budgets(node, host)
+            _reboot(restart, node, host)
+            restart.finish(node.id, host)
+            click.echo(f"{node.description.hostname} was rebooted.")
+        for node_id in hosts:
+            restart.label(node_id, REBOOT_LABEL, None)
 
 
 def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence[str]) -> dict[str, Host]:
     """Returns the checked hosts, after waiting for one that an interrupted run is rebooting."""
 
+    def away() -> list[pb.Node]:
+        nodes = restart.client.find(pb.Node)
+        return [node for node in nodes if _old_boot(node) and is_begun(node) and why_not_ready(node)]
+
     def why_not_back() -> str:
-        rebooting = (node for node in restart.client.find(pb.Node) if _old_boot(node) and is_begun(node))
-        return ", ".join(filter(None, map(why_not_ready, rebooting)))
+        return ", ".join(map(why_not_ready, away()))
 
     while True:
         if reason := why_not_back():
@@ -80,9 +85,7 @@ def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence
             try:
                 restart.wait_until(why_not_back)
             except CliError as error:
-                raise CliError(
-                    f"{error}\nTo go on without it: swarmlet node update --label-rm {_REBOOT_LABEL} NODE"
-                ) from None
+                raise CliError("\n".join([str(error), *map(how_to_skip, away())])) from None
         try:
             return HostFinder(restart.client, options, "node reboot").find(names, lambda _: True)
         except CliError:
@@ -97,7 +100,8 @@ def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
         boot = _old_boot(node)
         if not boot:
             boot = host.boot_id()
-            restart.label(node.id, _REBOOT_LABEL, f"{time.time():.0f} {boot}")
+            restart.label(node.id, REBOOT_LABEL, f"{time.time():.0f} {boot}")
+        restart.confirm(node, host)
         # The shutdown may close the connection before the answer.
         with contextlib.suppress(SshFailed):
             host.reboot(boot)
@@ -108,12 +112,14 @@ def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
 
 def _old_boot(node: pb.Node) -> str:
     """Returns the boot that an unfinished run has set out to end, if any."""
-    since, _, boot = node.spec.labels.get(_REBOOT_LABEL, "").partition(" ")
-    return boot if since.isdecimal() and time.time() - int(since) < _RESUME_SECONDS else ""
+    since, _, boot = node.spec.labels.get(REBOOT_LABEL, "").partition(" ")
+    return boot if since.isdecimal() and time.time() - int(since) < RESUME_SECONDS else ""
 
 
-def _is_done(node: pb.Node) -> bool:
-    return bool(_old_boot(node)) and not is_begun(node)
+def _is_done(node: pb.Node, earlier: pb.Work | None) -> bool:
+    """Whether an unfinished run has rebooted the node. Its last step removes the labels that tell that."""
+    is_left_out = earlier is not None and node.id not in earlier.spec.node_ids
+    return (is_left_out or bool(_old_boot(node))) and not is_begun(node)
 
 
 def _refuse_old_versions(nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> None:

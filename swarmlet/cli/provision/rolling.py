@@ -1,12 +1,14 @@
 """Restarts nodes one at a time: the order and the safeguards of `node upgrade`, `node reboot` and Ansible.
 
-All progress is in labels of the nodes, so an interrupted run can be repeated, also from another computer.
+The run's record has the nodes that are left, and the turn, which one command has at a time. What a turn must
+undo is in labels of its node: they change in the same write as the node, and a swarm that is being upgraded
+may keep no records yet. So an interrupted run can be repeated, also from another computer.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -21,13 +23,11 @@ from swarmlet.cli.provision.enroll import why_not_ready
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.wait.stalled import not_running
+from swarmlet.cli.work import Work, is_overtaken
 from swarmlet.rules.budget import budget_group, describe_wait
 from swarmlet.rules.routes.router import is_router
+from swarmlet.rules.work import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 
-_BEGUN_LABEL = "swarmlet.restart"
-"""On a node during its turn: the ids of the services that lacked tasks before, separated by commas."""
-_DRAINED_LABEL = "swarmlet.upgrade"
-"""On a node that was drained for its turn: the availability that it had."""
 _ELECTION_TIMEOUT_SECONDS = 90.0
 
 
@@ -40,7 +40,12 @@ class Progress(Protocol):
 
 
 class RollingRestart:
-    """For each node of `in_order`, the caller calls `begin`, restarts it, and calls `finish`."""
+    """Within the block of `open_work`, the caller calls `begin`, `confirm` and `finish` for each node.
+
+    It restarts the node after `confirm`.
+    """
+
+    _work: Work
 
     def __init__(self, options: GlobalOptions, timeout_seconds: float) -> None:
         """The timeout is for each wait. Raises CliError."""
@@ -50,6 +55,13 @@ class RollingRestart:
         seconds = max(options.timeout_seconds, _ELECTION_TIMEOUT_SECONDS)
         self.client = options._replace(timeout_seconds=seconds, is_patient=True).connect()
         self._timeout_seconds = timeout_seconds
+
+    def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> Work:
+        """Returns the run's work, which the caller begins with the nodes that are due."""
+        listed = ", ".join(sorted(names))
+        self._work = Work(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
+        self.client = self._work.client
+        return self._work
 
     def in_order(self, node_ids: Iterable[str]) -> Iterator[pb.Node]:
         """Yields a node that was interrupted, then workers, managers, and whichever is the leader by then."""
@@ -62,12 +74,17 @@ class RollingRestart:
     def begin(self, node: pb.Node, progress: Progress) -> None:
         """Waits until the node may restart, and records that its turn has begun. Raises CliError."""
         with progress.step("wait for the other managers"):
-            self.wait_until(lambda: self._why_not_restart(node))
+            self._wait_for_turn(node, progress)
             lacking = {each.id: each.name for each in not_running(self.client)}
-            if _BEGUN_LABEL not in node.spec.labels:
+            if BEGUN_LABEL not in self.client.get(pb.Node, node.id).spec.labels:
                 if lacking:
                     progress.say(f"not waiting for services that lack tasks already: {_listed(lacking)}")
-                self.label(node.id, _BEGUN_LABEL, ",".join(lacking))
+                self.label(node.id, BEGUN_LABEL, ",".join(lacking))
+
+    def confirm(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until it is still, or again, the node's turn: the command may have slept since `begin`."""
+        with progress.step("wait for the other managers"):
+            self._wait_for_turn(node, progress)
 
     def drain(self, node: pb.Node, progress: Progress) -> None:
         """Moves the node's tasks away, unless that interrupts a service or loses data. Raises CliError."""
@@ -115,17 +132,18 @@ class RollingRestart:
         with progress.step("wait until the node is back"):
             self.wait_until(why_not_back)
             labels = self.client.get(pb.Node, node_id).spec.labels
-            if _DRAINED_LABEL in labels:
+            if DRAINED_LABEL in labels:
                 self.client.update(pb.Node, node_id, _restore_availability)
-        excused = labels.get(_BEGUN_LABEL, "").split(",")
+        excused = labels.get(BEGUN_LABEL, "").split(",")
         with progress.step("wait for the services"):
             try:
                 self.wait_until(why_not_running)
             except CliError:
                 # Else a service that stays broken would stop every later run too.
-                self.label(node_id, _BEGUN_LABEL, None)
+                self.label(node_id, BEGUN_LABEL, None)
                 raise
-            self.label(node_id, _BEGUN_LABEL, None)
+            self.label(node_id, BEGUN_LABEL, None)
+            self._work.update(turn="", restarted_node_id=node_id)
 
     def label(self, node_id: str, key: str, value: str | None) -> None:
         """Sets a label of the node; None removes it. Raises CliError."""
@@ -150,9 +168,27 @@ class RollingRestart:
             except NotFound:
                 raise
             except CliError as error:
+                if is_overtaken(error):
+                    raise
                 return f"{error}\nIt is still so"
 
         wait_until(attempt, self._timeout_seconds)
+
+    def _wait_for_turn(self, node: pb.Node, progress: Progress) -> None:
+        report = reporter(progress.say)
+
+        def why_not() -> str:
+            if reason := self._why_not_restart(node):
+                return reason
+            if obstacle := self._work.update(turn=node.id):
+                report([obstacle])
+                return obstacle
+            # Only now can no other command change the answer.
+            if reason := self._why_not_restart(node):
+                self._work.update(turn="")
+            return reason
+
+        self.wait_until(why_not)
 
     def _empty(self, node: pb.Node, progress: Progress) -> None:
         self.client.update(pb.Node, node.id, _drain)
@@ -176,11 +212,20 @@ class RollingRestart:
         return sorted({loss.service for loss in losses if loss.kind != pb.LOSS_KIND_BUDGET})
 
     def _why_not_restart(self, node: pb.Node) -> str:
-        """Returns why a manager may not restart now: all others must be ready. Empty if it may."""
-        if not node.HasField("manager_status"):
-            return ""
-        managers = (each for each in self.client.find(pb.Node) if each.HasField("manager_status"))
-        return ", ".join(filter(None, (why_not_ready(each) for each in managers if each.id != node.id)))
+        """Returns why the node may not restart now; empty if it may.
+
+        Nodes whose turn has begun must be ready again, and for a manager all other managers.
+        """
+        is_manager = node.HasField("manager_status")
+        reasons = []
+        for other in self.client.find(pb.Node):
+            if other.id == node.id or not (reason := why_not_ready(other)):
+                continue
+            if is_manager and other.HasField("manager_status"):
+                reasons.append(reason)
+            elif is_begun(other):
+                reasons.append(f"{reason} since its turn to restart. {how_to_skip(other)}\nIt is still so")
+        return ", ".join(reasons)
 
     def _only_on(self, node: pb.Node) -> list[str]:
         """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
@@ -198,9 +243,13 @@ class RollingRestart:
         )
 
 
-def is_begun(node: pb.Node) -> bool:
-    """Whether the node's turn has begun, and has not finished."""
-    return _BEGUN_LABEL in node.spec.labels or _DRAINED_LABEL in node.spec.labels
+def how_to_skip(node: pb.Node) -> str:
+    """Says how to go on without a node that has not come back from its turn."""
+    labels = (label for label in (REBOOT_LABEL, BEGUN_LABEL, DRAINED_LABEL) if label in node.spec.labels)
+    flags = "".join(f" --label-rm {label}" for label in labels)
+    if before := node.spec.labels.get(DRAINED_LABEL):
+        flags += f" --availability {before}"
+    return f"To go on without it: swarmlet node update{flags} {node.description.hostname or node.id}"
 
 
 def unlock_notices(client: Client, hosts: Mapping[str, Host]) -> list[str]:
@@ -254,11 +303,11 @@ def _listed(names: dict[str, str]) -> str:
 
 
 def _drain(node: pb.Node) -> None:
-    if _DRAINED_LABEL not in node.spec.labels:
-        node.spec.labels[_DRAINED_LABEL] = word_of(pb.NodeAvailability, node.spec.availability)
+    if DRAINED_LABEL not in node.spec.labels:
+        node.spec.labels[DRAINED_LABEL] = word_of(pb.NodeAvailability, node.spec.availability)
     node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
 
 
 def _restore_availability(node: pb.Node) -> None:
-    before = node.spec.labels.pop(_DRAINED_LABEL, "")
+    before = node.spec.labels.pop(DRAINED_LABEL, "")
     node.spec.availability = by_word(pb.NodeAvailability).get(before, node.spec.availability)

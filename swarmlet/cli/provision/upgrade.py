@@ -16,7 +16,8 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.provision.destinations import HostFinder
 from swarmlet.cli.provision.host import Host
 from swarmlet.cli.provision.reinstall import reinstall_broken
-from swarmlet.cli.provision.rolling import RollingRestart, is_begun, unlock_notices
+from swarmlet.cli.provision.rolling import RollingRestart, unlock_notices
+from swarmlet.rules.work import is_begun
 
 _HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
 """On the swarm while its heartbeat period is lengthened: the nanoseconds that it had."""
@@ -42,6 +43,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
 
     has_reinstalled = reinstall_broken(options, names, is_downgrade, settings.timeout_seconds)
     restart = RollingRestart(options, settings.timeout_seconds)
+    work = restart.open_work("upgrade", names)
     client = restart.client
     hosts = HostFinder(client, options, "node upgrade").find(
         names, lambda node: node.description.swarmlet_version != new or is_begun(node)
@@ -55,18 +57,21 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
         host.copy_release()
     for line in unlock_notices(client, hosts):
         click.echo(line, err=True)
-    try:
-        for node in restart.in_order(hosts):
-            host = hosts[node.id]
-            lengthen_heartbeat(client)
-            restart.begin(node, host)
-            if settings.drain:
-                restart.drain(node, host)
-            host.activate()
-            restart.finish(node.id, host, new)
-            click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
-    finally:
-        restore_heartbeat(client)
+    with work:
+        work.begin(hosts)
+        try:
+            for node in restart.in_order(hosts):
+                host = hosts[node.id]
+                lengthen_heartbeat(client)
+                restart.begin(node, host)
+                if settings.drain:
+                    restart.drain(node, host)
+                restart.confirm(node, host)
+                host.activate()
+                restart.finish(node.id, host, new)
+                click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
+        finally:
+            restore_heartbeat(client)
     if not hosts and not has_reinstalled:
         click.echo(f"Nothing to upgrade: the nodes have version {new}.")
 

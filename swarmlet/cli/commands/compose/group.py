@@ -116,8 +116,10 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
 def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Remove the project's stack, or some of its services, and keep the volumes"""
     from swarmlet.cli.commands.compose.lifecycle import take_down
+    from swarmlet.cli.work import Work
 
-    take_down(options.connect(), args, given)
+    with Work.on_stack(options.connect(), project.name(), is_partial=bool(args)) as work:
+        take_down(work, args, given)
 
 
 for _verb, (_help, _flags) in {
@@ -143,8 +145,11 @@ for _verb, (_help, _flags) in {
     @click.pass_context
     def _change_state(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
         from swarmlet.cli.commands.compose.lifecycle import change_state
+        from swarmlet.cli.work import Work
 
-        change_state(ctx.obj.connect(), str(ctx.command.name), args, given)
+        client = ctx.obj.connect()
+        with Work.on_stack(client, project.name(), is_partial=True) as work:
+            change_state(client, str(ctx.command.name), args, given, work)
 
 
 @compose.command("pull", **_SERVICES)

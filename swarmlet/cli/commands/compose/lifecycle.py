@@ -31,6 +31,7 @@ from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.cli.work import Work
 from swarmlet.compose.up.deployed import untracked_sources
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies
@@ -43,7 +44,9 @@ from swarmlet.stack.restarts import restarted_with, with_dependents
 
 
 @attention.block()
-def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[str, Any]) -> None:
+def change_state(
+    client: Client, verb: str, keys: Sequence[str], given: Mapping[str, Any], work: Work | None = None
+) -> None:
     """Carries out "stop", "start" or "restart", in the order of the services' dependencies."""
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
@@ -88,7 +91,7 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
         # With new files it is a deployment, which "compose rollback" undoes.
         commit = check_commit(client, project.origin(), is_partial=True)
         plan = replace(plan, stack=replace(plan.stack, commit=commit), is_deployment=True)
-    carry_out(client, plan, state, given)
+    carry_out(client, plan, state, given, work=work)
     if brought is not None:
         warn_of_stale_files(client, starting, brought)
     fail_with(left)
@@ -157,55 +160,67 @@ def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None
     fail_with(problems)
 
 
-def take_down(client: Client, keys: Sequence[str], given: Mapping[str, Any]) -> None:
+def take_down(work: Work, keys: Sequence[str], given: Mapping[str, Any]) -> None:
     """Removes the project, or only these services and those that depend on them."""
-    name = project.name()
-    services = project.services(client, name, keys)
-    if keys:
+    client, name, removal = work.client, project.name(), work.spec.removal
+    for earlier in (each.spec.removal for each in work.left):
+        if not keys or set(keys) == set(earlier.keys):
+            removal.MergeFrom(earlier)
+    removal.keys[:] = keys
+    services = project.services(client, name, () if removal.services else keys)
+    if keys and removal.services:
+        services = [service for service in services if service.spec.name in removal.services]
+    elif keys:
         needs = needed_services(result_of(read_histories(cluster_of(client), name)), name)
         named = {service.spec.name for service in services}
         every = project.services(client, name, ())
         services = [s for s in every if named & {s.spec.name, *needs.get(s.spec.name, ())}]
-    elif not services:
-        _name_other_projects(client)
-    else:
+    elif services:
         _name_inactive(name, services)
+    elif not removal.services:
+        _name_other_projects(client)
     _check_timeout(given, services)
     specs = [service.spec for service in services]
-    doomed = _own_volumes(client, name, specs) if given["volumes"] else []
+    removal.services[:] = sorted({*removal.services, *(spec.name for spec in specs)})
+    removal.volumes[:] = sorted({*removal.volumes, *_own_sources(name, specs)})
+    doomed = _own_volumes(client, name, removal) if given["volumes"] else []
     texts = [f"the data in volume {v.name} on {v.hostname} would be deleted" for v in doomed]
     losses, warnings = [pb.Loss(kind=pb.LOSS_KIND_EMPTY_VOLUME, text=text) for text in texts], Warnings()
     if not warnings.can_ask and not given["allow_data_loss"]:
         refuse_data_loss(losses, ALLOW_FLAG)
     warnings.announce(losses, is_accepted=given["allow_data_loss"])
     if keys:
-        remove_services(client, name, services, given["wait_timeout"])
+        remove_services(work, name, services, given["wait_timeout"])
     else:
-        _remove_project(client, name, services, given)
+        _remove_project(work, name, services, given)
 
     def remove(volume: pb.Volume) -> None:
         click.echo(f"Removing volume {volume.name} on {volume.hostname}")
-        request = pb.RemoveVolumeRequest(name=volume.name, node=volume.node_id)
+        request = pb.RemoveVolumeRequest(name=volume.name, node=volume.node_id, work_id=client.work_id)
         list(client.stream(client.control.RemoveVolume, lambda: request))
 
     fail_with(failures_of(remove, doomed))
     tasks = [spec.task_template for spec in specs]
     kept = {each for task in tasks for each in (*written_volumes(task), *folder_names(task.container_spec))}
+    kept.update(removal.volumes)
     if kept := {source for source in kept if not any(_matches(source, each.name) for each in doomed)}:
         click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
     if paths := sorted({each.source for task in tasks for each in storages(task) if each.is_path}):
         click.echo(f"Keeping {describe_paths(paths)}")
 
 
-def _remove_project(
-    client: Client, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]
-) -> None:
-    configs = client.find(pb.Config, stack_filter(name))
-    kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
-    kept_ids = {config.id for parts in kept.values() for config in parts}
-    remove_stacks(client, [name], given["wait_timeout"], detach=False, kept_ids=kept_ids)
-    if kept:
-        text = f"Keeping the files of {', '.join(sorted(kept))}, since git does not track all of them"
+def _remove_project(work: Work, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
+    client, removal = work.client, work.spec.removal
+    # Only the services know which of the configs are in use, and a second run may find none of them.
+    if not removal.kept_sources:
+        configs = client.find(pb.Config, stack_filter(name))
+        kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
+        removal.kept_sources.extend(kept)
+        removal.kept_config_ids.extend(config.id for parts in kept.values() for config in parts)
+    kept_ids, sources = set(removal.kept_config_ids), sorted(set(removal.kept_sources))
+    remove_stacks(client, {name: work}, given["wait_timeout"], detach=False, kept_ids=kept_ids)
+    if sources:
+        text = f"Keeping the files of {', '.join(sources)}, since git does not track all of them"
         click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
 
 
@@ -218,19 +233,20 @@ def _name_other_projects(client: Client) -> None:
         )
 
 
-def _own_volumes(client: Client, name: str, specs: Sequence[pb.ServiceSpec]) -> list[pb.Volume]:
-    """The copies of the project's local volumes, except external ones and those that others mount.
+def _own_sources(name: str, specs: Sequence[pb.ServiceSpec]) -> set[str]:
+    """The project's local volumes, except external ones. Nor its folders, which Compose leaves alone."""
+    mounts = [mount for spec in specs for mount in local_mounts(spec.task_template)]
+    own = {mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name}
+    return {source for source in own if not source.startswith(f"{name}_dir-")}
 
-    Nor those that stand for its folders, which Compose leaves alone.
-    """
-    if not specs:
+
+def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volume]:
+    """The copies of the removed services' volumes, except those that others mount."""
+    if not removal.services:
         raise CliError(
             f'project {name} is not deployed: "swarmlet volume rm" removes the volumes it has left'
         )
-    names = {spec.name for spec in specs}
-    mounts = [mount for spec in specs for mount in local_mounts(spec.task_template)]
-    own = {mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name}
-    own -= {source for source in own if source.startswith(f"{name}_dir-")}
+    names, own = set(removal.services), set(removal.volumes)
     others = (each.spec for each in client.find(pb.Service) if each.spec.name not in names)
     own -= {mount.source for spec in others for mount in local_mounts(spec.task_template)}
     volumes = client.find(pb.Volume)

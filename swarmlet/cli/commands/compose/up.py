@@ -29,6 +29,7 @@ from swarmlet.cli.output.tasks import ingress_ports
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import stack_filter, warn
 from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.cli.work import Work
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.up.reader import Application
@@ -66,6 +67,7 @@ def deploy_project(
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
         _scale(selected, given["scale"])
         client = options.connect()
+        work = Work.on_stack(client, origin.name, is_partial=bool(keys))
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
         changing = keys if keys and given["no_deps"] else [*selected]
         translated = partial(
@@ -125,7 +127,8 @@ def deploy_project(
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
     for line in news(plan, translation.mounts, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
-    carry_out(client, plan, state, {**given, **flags}, claims.items())
+    with work:
+        carry_out(client, plan, state, {**given, **flags}, claims.items(), work=work)
     warn_of_stale_files(client, list(stack.services.values()), translation)
 
 

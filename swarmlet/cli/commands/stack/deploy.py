@@ -26,6 +26,7 @@ from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
+from swarmlet.cli.work import Work
 from swarmlet.compose.convert import Stack
 from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
@@ -60,21 +61,30 @@ def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[
 
 def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:
     check_dry_run_flags(given)
-    plan, state = result_of(plan_rollback(cluster_of(client), name, given["steps"], force=given["force"]))
-    if plan.stack.is_project:
-        from swarmlet.cli.commands.stack.revived_files import revived_files
+    with Work.on_stack(client, name) as work:
+        steps = given["steps"]
+        plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=given["force"]))
+        if plan.stack.is_project:
+            from swarmlet.cli.commands.stack.revived_files import revived_files
 
-        attention.add(dict.fromkeys(revived_files(client, plan)))
-    carry_out(client, plan, state, given)
+            attention.add(dict.fromkeys(revived_files(client, plan)))
+        carry_out(client, plan, state, given, work=work)
 
 
 def carry_out(
-    client: Client, plan: DeploymentPlan, state: State, given: Mapping[str, Any], claims: Iterable[Any] = ()
+    client: Client,
+    plan: DeploymentPlan,
+    state: State,
+    given: Mapping[str, Any],
+    claims: Iterable[Any] = (),
+    *,
+    work: Work | None = None,
 ) -> None:
     """Shows what the plan loses, and carries it out. A command with --allow-data-loss refuses without it.
 
-    `given` are the command's flags; `claims` the names of new volumes with their nodes. Raises SwarmletError,
-    and CliError for services that do not run.
+    `given` are the command's flags; `claims` the names of new volumes with their nodes. `work` begins
+    with the first change, and is finished with the last. Raises SwarmletError, and CliError for services
+    that do not run.
     """
     cluster, stack = cluster_of(client), plan.stack
     losses = result_of(losses_of_plan(cluster, plan))
@@ -84,6 +94,9 @@ def carry_out(
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return
     Warnings().announce(losses, is_accepted=given.get("allow_data_loss", False))
+    if work is not None:
+        work.begin()
+        cluster = cluster_of(work.client)
     for name, node in claims:
         click.echo(f"Claiming {describe_claimed(name)} for {node.description.hostname}")
         result_of(cluster("claim_volume", name=name, node=node.id))
@@ -94,6 +107,8 @@ def carry_out(
         deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
             result_of(deployment.run())
+            if work is not None and not deployment.refused:
+                work.finish()
             if not given["detach"]:
                 result_of(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
             waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
@@ -111,11 +126,6 @@ def carry_out(
                 click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
-    if stack.is_project and plan.is_deployment and (others := result_of(deployment.overtaken())):
-        raise CliError(
-            f"another deployment has changed {', '.join(others)} meanwhile, so these files do NOT run: "
-            f'"swarmlet service history {others[0]}" shows whose it is'
-        )
 
 
 def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:

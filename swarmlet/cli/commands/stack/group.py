@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -105,6 +106,7 @@ def stack() -> None:
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
+    from swarmlet.cli.work import Work
     from swarmlet.compose.convert import convert
     from swarmlet.compose.limits import read_file
     from swarmlet.compose.project import read
@@ -129,7 +131,8 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
     finally:
         warn([*project.warnings, *_compose_hints(project, options)])
     client = options.connect()
-    carry_out(client, *plan_stack(client, desired, given), given)
+    with Work.on_stack(client, name) as work:
+        carry_out(client, *plan_stack(client, desired, given), given, work=work)
 
 
 @stack.command("rollback", usage="[OPTIONS] STACK", completes=_complete, help=ROLLBACK_HELP)
@@ -213,9 +216,18 @@ def services(
 def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: WaitTimeout | None) -> None:
     """Remove one or more stacks"""
     from swarmlet.cli.commands.stack.remove import remove_stacks
+    from swarmlet.cli.work import Work
+    from swarmlet.rules.work import stack_subject
 
     names = [_stack_name(name) for name in args]
-    remove_stacks(options.connect(), names, wait_timeout, detach=detach)
+    client = options.connect()
+    with ExitStack() as open_work:
+        # Each is finished alone: the others may have been deployed again by then.
+        work = {
+            name: open_work.enter_context(Work(client, stack_subject(name), words=("stack", "rm", name)))
+            for name in dict.fromkeys(names)
+        }
+        remove_stacks(client, work, wait_timeout, detach=detach)
 
 
 def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -22,7 +22,7 @@ from swarmlet.cli.requests import kind_of, stack_filter
 from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.values import short_id
 from swarmlet.cli.wait.progress import ServiceEvents
-from swarmlet.cli.wait.timeout import INTERRUPTED
+from swarmlet.cli.work import Work, is_overtaken
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.stack.history import needed_services, read_histories
@@ -31,7 +31,7 @@ from swarmlet.util.plurals import counted
 
 def remove_stacks(
     client: Client,
-    stacks: Sequence[str],
+    stacks: Mapping[str, Work],
     timeout: WaitTimeout | None,
     *,
     detach: bool,
@@ -45,21 +45,21 @@ def remove_stacks(
     """
     services = [service.id for stack in stacks for service in client.find(pb.Service, stack_filter(stack))]
     Warnings().announce(losses_of(client, removed_service_ids=services))
-    again = f"`swarmlet stack rm {' '.join(stacks)}`"
     unclean: dict[str, str] = {}
     networks: dict[str, Sequence[pb.Network]] = {}
-    for stack in stacks:
+    for work in stacks.values():
+        work.begin()
+    for stack, work in stacks.items():
         networks[stack] = client.find(pb.Network, stack_filter(stack))
         if not detach:
-            _remove_dependents(client, stack, client.find(pb.Service, stack_filter(stack)), timeout, again)
-        if not _remove_all_but_networks(client, stack, networks[stack], kept_ids):
+            _remove_dependents(work.client, stack, client.find(pb.Service, stack_filter(stack)), timeout)
+        if not _remove_all_but_networks(work.client, stack, networks[stack], kept_ids):
             unclean[stack] = f"failed to remove some resources from stack: {stack}"
     tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
     lost: Sequence[pb.Task] = ()
     if not detach:
         every = [task for found in tasks.values() for task in found]
-        with _interruptible(again):
-            lost = _wait_for_end(client, every, timeout, again=again)
+        lost = _wait_for_end(client, every, timeout)
     occupied = {attachment.network.id for task in lost for attachment in task.networks_attachments}
     for stack, found in networks.items():
         if found and detach and tasks[stack]:
@@ -72,22 +72,23 @@ def remove_stacks(
                 err=True,
             )
             found = [network for network in found if network.id not in occupied]
-        if not _remove_all(client, found):
+        if not _remove_all(stacks[stack].client, found):
             unclean[stack] = f"failed to remove some resources from stack: {stack}"
     fail_with(list(unclean.values()))
 
 
 def remove_services(
-    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
+    work: Work, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
 ) -> None:
     """Removes these services of a stack, each before those that it depends on. Raises CliError."""
+    client = work.client
     Warnings().announce(losses_of(client, removed_service_ids=[service.id for service in services]))
-    last = _remove_dependents(client, stack, services, timeout, "the command")
-    _remove_and_wait(client, stack, last, timeout, "the command")
+    work.begin()
+    _remove_and_wait(client, stack, _remove_dependents(client, stack, services, timeout), timeout)
 
 
 def _remove_dependents(
-    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None, again: str
+    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
 ) -> Sequence[pb.Service]:
     """Removes services in the reverse order of their dependencies, but for the last, which it returns."""
     needs: Mapping[str, AbstractSet[str]] = {}
@@ -100,28 +101,18 @@ def _remove_dependents(
         first = [service for service in services if service.spec.name not in needed]
         if len(first) in (0, len(services)):
             return services
-        _remove_and_wait(client, stack, first, timeout, again)
+        _remove_and_wait(client, stack, first, timeout)
         services = [service for service in services if service.spec.name in needed]
 
 
 def _remove_and_wait(
-    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None, again: str
+    client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
 ) -> None:
     if not _remove_all(client, services):
         raise CliError(f"failed to remove some resources from stack: {stack}")
     ids = {service.id for service in services}
     ending = [task for task in _ending_tasks_of(client, stack) if task.service_id in ids]
-    with _interruptible(again):
-        _wait_for_end(client, ending, timeout, again=again)
-
-
-@contextmanager
-def _interruptible(again: str) -> Iterator[None]:
-    try:
-        yield
-    except KeyboardInterrupt:
-        click.echo(f"The tasks continue to end in the background: run {again} again to remove what is left")
-        raise click.exceptions.Exit(INTERRUPTED) from None
+    _wait_for_end(client, ending, timeout)
 
 
 def _remove_all_but_networks(
@@ -143,7 +134,7 @@ def wait_for_former_tasks(
     """Waits until the tasks of removed services with one of these names have ended."""
     if names:
         former = [task for task in _ending_tasks_of(client, stack) if task.service_name in names]
-        _wait_for_end(client, former, timeout, again="the command", quiet=quiet)
+        _wait_for_end(client, former, timeout, quiet=quiet)
 
 
 def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
@@ -155,6 +146,8 @@ def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
         try:
             client.remove(type(found), found.id)
         except CliError as error:
+            if is_overtaken(error):
+                raise
             click.echo(f"Failed to remove {word} {found.spec.name}: {error}", err=True)
             is_clean = False
     return is_clean
@@ -173,12 +166,11 @@ def _is_undeployed_run(task: pb.Task) -> bool:
 
 
 def _wait_for_end(
-    client: Client, tasks: Sequence[pb.Task], timeout: WaitTimeout | None, *, again: str, quiet: bool = False
+    client: Client, tasks: Sequence[pb.Task], timeout: WaitTimeout | None, *, quiet: bool = False
 ) -> Sequence[pb.Task]:
     """Waits until the tasks, of removed services, have ended.
 
-    Does not wait for tasks on a node that is down, of which nothing is heard, but returns them. `again` is
-    what to run if the others take too long.
+    Does not wait for tasks on a node that is down, of which nothing is heard, but returns them.
     """
     if not tasks:
         return ()
@@ -200,7 +192,7 @@ def _wait_for_end(
                 nodes = _nodes(client)
             if left and time.monotonic() > deadline:
                 names = ", ".join(sorted(_name(task, nodes) for task in left.values()))
-                raise CliError(f"{names} did not end in time: run {again} again later")
+                raise CliError(f"{names} did not end in time: run the command again later")
     finally:
         display.close()
         changes.close()

@@ -28,6 +28,7 @@ from swarmlet.cli.migration.objects import (
     service_spec,
 )
 from swarmlet.cli.requests import warn
+from swarmlet.cli.work import importing
 
 
 @dataclass
@@ -50,7 +51,8 @@ def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) 
 
     _check_data_path(client, found.data_path_addr)
     errors = failures_of(create_here, missing(found.config_networks, config_networks(client)))
-    fail_with(errors + create_missing(client, found, with_registry_auth=with_registry_auth))
+    with importing(client) as recorded:
+        fail_with(errors + create_missing(recorded, found, with_registry_auth=with_registry_auth))
 
 
 def _check_data_path(client: Client, of_docker: str) -> None:

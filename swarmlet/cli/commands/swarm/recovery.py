@@ -156,7 +156,12 @@ def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, 
         if host is not hosts[0]:
             role = "manager" if plan.spec.role == pb.NODE_ROLE_MANAGER else ""
             enroll.add_nodes(
-                options, [host], settings.join, role=role, kernel_settings=settings.kernel_settings
+                options,
+                [host],
+                settings.join,
+                role=role,
+                kernel_settings=settings.kernel_settings,
+                is_recorded=False,
             )
 
         def label(node: pb.Node, plan: pb.RecoveryHost = plan) -> None:

@@ -7,18 +7,15 @@ import math
 import os
 import re
 import shutil
-from copy import deepcopy
 from unittest import mock
 
 import yaml
 
-from swarmlet.api import pb
 from swarmlet.cli.wait import published_ports
 from swarmlet.compose.up import deployed
 from tests.sim.harness.operators.web_operator import OneShotEngine, web_project
 from tests.sim.harness.story import story
-from tests.sim.harness.world.cluster_hosts import EPOCH, manager_on
-from tests.sim.harness.world.clusterworld import run_in
+from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.simulated import Behaviour
 from tests.unit.compose.up.temporary_projects import commit, git
 
@@ -191,27 +188,6 @@ async def test_rollback_refuses_to_go_back_to_a_removed_service(shop):
     assert not shop.started
     await shop.run(*refusal.split('"')[-2].split()[1:])
     assert shop.spec("web").task_template.container_spec.env == ["QUEUE=redis://redis:6379"]
-
-
-@story(web_project)
-async def test_up_fails_if_another_deployment_has_overtaken_it(shop):
-    async def overtake():
-        assert await shop.world.until(
-            lambda: shop.spec("web").task_template.container_spec.image == "ok:2", 30
-        )
-        service = shop._view.services.by_name("shop_web")
-        spec = deepcopy(service.spec)
-        spec.task_template.container_spec.image = "ok:3"
-        deployment = pb.Deployment(id="other", stack="shop")
-        request = pb.UpdateServiceRequest(
-            service_id=service.id, version=service.version.index, spec=spec, deployment=deployment
-        )
-        manager = manager_on(shop.world, "m0")
-        await run_in(manager.listener.process, lambda: manager.control.update_service(request))
-
-    output, _ = await asyncio.gather(shop.up(web="ok:2", status=1), overtake())
-
-    assert "another deployment has changed shop_web meanwhile" in output
 
 
 @story(web_project)

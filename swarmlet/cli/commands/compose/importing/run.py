@@ -27,6 +27,7 @@ from swarmlet.cli.losses import Warnings
 from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
+from swarmlet.cli.work import Work
 from swarmlet.compose.up.changes import NAMES_MAX, listed
 from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.reader import Application
@@ -45,10 +46,11 @@ def import_project(
     name = application.origin.name
     application.project.findings.check()
     require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)
+    work = Work.on_stack(client, name, is_partial=True)
     translation, omissions = _translate(application, keys, read_swarm(client, name).deployed)
     chosen = client.get(pb.Node, given["node"]) if given["node"] else None
     server = OldServer(address, name)
-    with server.opened():
+    with server.opened(), work:
         found = Discovery(server, translation, given["from_project"] or name, given["from_directory"])
         found.search(keys)
         found.omissions += omissions
@@ -61,11 +63,11 @@ def import_project(
                 found.omissions.append(f"{placed.item}: it is on a shared file system on {placed.hostname}")
             else:
                 plan.append(placed)
-        job = _Import(client, server, found.project, plan, given["replace"])
+        job = _Import(work.client, server, found.project, plan, given["replace"])
         if given["dry_run"]:
             job.preview()
         elif plan:
-            job.carry_out(swarm)
+            job.carry_out(swarm, work)
     attention.add(Notice(f"NOT brought: {omission}") for omission in found.omissions)
     if not plan:
         raise CliError(f"{server} has no data that can be brought for project {name}")
@@ -112,9 +114,10 @@ class _Import:
         except CliError as error:
             warn([str(error)], "WARNING: ")
 
-    def carry_out(self, swarm: Swarm) -> None:
+    def carry_out(self, swarm: Swarm, work: Work) -> None:
         starts = self._last_starts()
         self._confirm()
+        work.begin()
         for placed in self.copies:
             for leftover in (each for each in swarm.volumes if each.name == import_name(placed.key.name)):
                 transfer.discard(self.client, placed.key.name, leftover.node_id)

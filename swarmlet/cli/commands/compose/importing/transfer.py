@@ -54,7 +54,9 @@ def copy(client: Client, server: OldServer, placed: Placed) -> Contents:
             )
 
     # The links were the same on the old server, and only a container follows them.
-    request = pb.ImportVolumeRequest(name=name, node=placed.node.id, allows_outside_links=True)
+    request = pb.ImportVolumeRequest(
+        name=name, node=placed.node.id, allows_outside_links=True, work_id=client.work_id
+    )
     responses = list(send_data(client, client.control.ImportVolume, request, chunks()))
     warn(filter(None, (response.warning for response in responses)), "WARNING: ")
     if not any(response.is_done for response in responses):
@@ -71,7 +73,7 @@ def copy(client: Client, server: OldServer, placed: Placed) -> Contents:
 
 def discard(client: Client, name: str, node_id: str) -> None:
     """Removes the temporary volume for this volume or path, if the node has one. Raises CliError."""
-    request = pb.RemoveVolumeRequest(name=import_name(name), node=node_id)
+    request = pb.RemoveVolumeRequest(name=import_name(name), node=node_id, work_id=client.work_id)
     try:
         list(client.stream(client.control.RemoveVolume, lambda: request))
     except DaemonError as error:
@@ -83,7 +85,7 @@ def install(client: Client, placed: Placed) -> pb.RestoreVolumeResponse:
     """Gives the volume or path the verified data. Raises CliError."""
     name, replica = placed.key
     request = pb.RestoreVolumeRequest(
-        name=name, replica=replica, node=placed.node.id, kept_name=import_name(name)
+        name=name, replica=replica, node=placed.node.id, kept_name=import_name(name), work_id=client.work_id
     )
     responses = list(client.stream(client.control.RestoreVolume, lambda: request, may_repeat=lambda: False))
     if not responses or not responses[-1].is_done:

@@ -457,11 +457,7 @@ volumes: {data: {}}
             ["deploy", "-c", "-"],
             "Waiting for 1 task to end\nNot deployed: shop_db. Run the command again\n",
         ),
-        (
-            ["rm"],
-            "Waiting for 1 task to end\nThe tasks continue to end in the background: "
-            "run `swarmlet stack rm shop` again to remove what is left\n",
-        ),
+        (["rm"], "Waiting for 1 task to end\n"),
     ],
 )
 def test_a_wait_for_former_tasks_may_be_interrupted(
@@ -476,6 +472,7 @@ def test_a_wait_for_former_tasks_may_be_interrupted(
     result = cluster.run("stack", *command, "shop", input=stack)
 
     assert (result.exit_code, result.stdout) == (130, said)
+    assert f"To finish, run: swarmlet -H {cluster.socket} stack {' '.join(command)} shop\n" in result.stderr
 
 
 def test_a_quiet_deploy_waits_for_former_tasks_without_a_word(

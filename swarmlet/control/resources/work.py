@@ -1,0 +1,165 @@
+"""Records of work that has several steps, and the fence that stops a command which was overtaken.
+
+A subject, such as a stack, has one record: that of the last command. The record stays when the work is
+finished, so that an older command that wakes up later learns who has overtaken it.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument, Overtaken
+from swarmlet.api.features import WORK_LEVEL, require_feature
+from swarmlet.api.ids import id_from
+from swarmlet.control.base import ControlBase
+from swarmlet.rules.work import LEASE_SECONDS, describe_work, is_alive, unfinished
+from swarmlet.store.authors import current_author
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+
+RECORDS_MAX: Final = 500
+SPEC_BYTES_MAX: Final = 128 << 10
+LEASE_SECONDS_MAX: Final = 600
+_SUBJECT_LENGTH: Final = 12
+"""An id begins with a digest of its subject, by which its successor is found."""
+
+
+class WorkRecords(ControlBase):
+    async def get_work(self, request: pb.GetWorkRequest) -> pb.GetWorkResponse:
+        view = self.store.view
+        response = pb.GetWorkResponse(
+            work=view.work.by_name(request.name), is_supported=view.feature_level >= WORK_LEVEL
+        )
+        response.time.FromDatetime(self.now())
+        return response
+
+    async def begin_work(self, request: pb.BeginWorkRequest) -> pb.BeginWorkResponse:
+        """Replaces the subject's record. Raises Overtaken if a command that started later has done that."""
+        spec, operation_id = request.spec, self._operation_id(request.operation_id)
+        if not (spec.name and spec.kind) or spec.ByteSize() > SPEC_BYTES_MAX:
+            raise InvalidArgument(f"work needs a name and a kind, and has at most {SPEC_BYTES_MAX} bytes")
+        response = pb.BeginWorkResponse(
+            id=id_from(spec.name)[-_SUBJECT_LENGTH:] + id_from(operation_id)[_SUBJECT_LENGTH:]
+        )
+
+        def begin(transaction: Transaction) -> None:
+            view = transaction.view
+            require_feature("a record of work", WORK_LEVEL, view.feature_level)
+            work = pb.Work(id=response.id, spec=spec, author=current_author(), started_at=request.started_at)
+            work.expires_at.seconds = int(self.now().timestamp()) + LEASE_SECONDS
+            if (former := view.work.by_name(spec.name)) is None:
+                _make_room(transaction)
+            else:
+                # Clocks only decide between commands that have overlapped.
+                is_later = former.started_at.ToNanoseconds() > request.started_at.ToNanoseconds()
+                if former.id != request.seen_id and is_later:
+                    raise _overtaken(describe_work(former))
+                transaction.delete(pb.Work, former.id)
+                if left := unfinished(former):
+                    response.overtaken.CopyFrom(left[0])
+                    work.displaced.CopyFrom(min(left, key=lambda each: each.spec.is_partial))
+                    work.displaced.ClearField("displaced")
+                    # Its node may be restarting.
+                    work.turn = former.turn if self._has_turn(former) else ""
+            transaction.create(work)
+
+        response.index = await self._commit(operation_id, begin)
+        return response
+
+    async def update_work(self, request: pb.UpdateWorkRequest) -> pb.UpdateWorkResponse:
+        """Notes how the work stands. Raises Overtaken, also for work that has ended."""
+        if request.state not in pb.WorkState.values() or request.lease_seconds > LEASE_SECONDS_MAX:
+            raise InvalidArgument(f"unknown state of work, or a lease of more than {LEASE_SECONDS_MAX} s")
+        response = pb.UpdateWorkResponse()
+
+        def update(transaction: Transaction) -> None:
+            current = _current(transaction.view, request.id)
+            response.obstacle = self._obstacle(transaction.view, current, request.turn)
+            if current.state != pb.WORK_STATE_RUNNING or response.obstacle:
+                return
+            with transaction.edit(current) as work:
+                lease_seconds = request.lease_seconds or LEASE_SECONDS
+                work.expires_at.seconds = int(self.now().timestamp()) + lease_seconds
+                if request.HasField("turn"):
+                    work.turn = request.turn
+                if request.turn:
+                    self._take_turn(transaction, work)
+                if request.restarted_node_id in work.spec.node_ids:
+                    work.spec.node_ids.remove(request.restarted_node_id)
+                _set_state(work, request.state)
+
+        response.index = await self._commit(request.operation_id, update)
+        return response
+
+    def _has_turn(self, work: pb.Work) -> bool:
+        """Also for a moment after an interruption: the node may be about to go down."""
+        return bool(work.turn) and self.now().timestamp() < work.expires_at.seconds
+
+    def _obstacle(self, view: Tables, work: pb.Work, node_id: str) -> str:
+        """Returns why the work cannot have the turn for this node; empty if it can, or asks for none."""
+        for other in view.work if node_id else ():
+            is_left_to_it = other.turn == node_id and other.state != pb.WORK_STATE_RUNNING
+            if other.id != work.id and self._has_turn(other) and not is_left_to_it:
+                return f"it is the turn of {view.hostname(other.turn)}, for {describe_work(other)}"
+        return ""
+
+    def _take_turn(self, transaction: Transaction, work: pb.Work) -> None:
+        """Writes all other work on nodes, so that of two commands that ask at once, one has to ask again."""
+        for other in transaction.view.work:
+            if other.id == work.id or not (other.spec.node_ids and unfinished(other)):
+                continue
+            with transaction.edit(other) as changed:
+                changed.turn = ""
+                is_gone = not is_alive(other, self.now().timestamp())
+                if is_gone and other.spec.kind == work.spec.kind and work.turn in other.spec.node_ids:
+                    changed.overtaken_by = describe_work(work)
+                    changed.spec.node_ids.remove(work.turn)
+                    if not changed.spec.node_ids:
+                        _set_state(changed, pb.WORK_STATE_FINISHED)
+
+
+def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None:
+    """Makes the entry depend on the record, which it also writes. Raises Overtaken.
+
+    So the entry is refused even if a takeover is already in the log, but not yet applied.
+    """
+    work = deepcopy(_current(transaction.view, work_id))
+    work.has_changes = True
+    change = entry.changes.add(kind=pb.CHANGE_KIND_UPDATE, expected_version=work.version.index)
+    change.object.work.CopyFrom(work)
+
+
+def _current(view: Tables, work_id: str) -> pb.Work:
+    work = view.work.get(work_id)
+    if work is None:
+        successors = view.work.by_id_prefix(work_id[:_SUBJECT_LENGTH])
+        raise _overtaken(describe_work(successors[0]) if successors else "another command")
+    if work.overtaken_by:
+        raise _overtaken(work.overtaken_by)
+    return work
+
+
+def _overtaken(by: str) -> Overtaken:
+    return Overtaken(f"{by} has overtaken this command, which changes nothing more")
+
+
+def _set_state(work: pb.Work, state: pb.WorkState.ValueType) -> None:
+    if state == pb.WORK_STATE_FINISHED and (not work.spec.is_partial or work.displaced.spec.is_partial):
+        work.ClearField("displaced")
+    # A command that was refused at once leaves nothing to finish.
+    is_harmless = state == pb.WORK_STATE_FAILED and not work.has_changes
+    work.state = pb.WORK_STATE_FINISHED if is_harmless else state
+    if state in (pb.WORK_STATE_FAILED, pb.WORK_STATE_FINISHED):
+        work.turn = ""
+    if work.state == pb.WORK_STATE_FINISHED:
+        work.spec.ClearField("removal")
+
+
+def _make_room(transaction: Transaction) -> None:
+    """Removes the oldest record, a finished one if possible: no number of dead commands blocks a new one."""
+    records = transaction.view.work
+    if len(records) >= RECORDS_MAX:
+        oldest = min(records, key=lambda each: (bool(unfinished(each)), each.expires_at.seconds))
+        transaction.delete(pb.Work, oldest.id)

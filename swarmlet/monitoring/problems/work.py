@@ -1,0 +1,96 @@
+"""Work of several steps that a command has left unfinished."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.monitoring.problems.detection import WARNING, Problem
+from swarmlet.rules.work import (
+    REBOOT_LABEL,
+    RESUME_SECONDS,
+    describe_work,
+    is_alive,
+    is_begun,
+    is_for_stack,
+    unfinished,
+)
+
+UNRECORDED_SECONDS: Final = 600.0
+"""How long a node's turn may take if only its labels tell of it, as those of version 0.6 do."""
+
+_ENDS: Final = {
+    pb.WORK_STATE_RUNNING: "has stopped reporting",
+    pb.WORK_STATE_INTERRUPTED: "was interrupted",
+    pb.WORK_STATE_FAILED: "has failed",
+}
+
+
+class WorkProblems:
+    """Call `apply` with every event."""
+
+    def __init__(self) -> None:
+        self._records: dict[str, pb.Work] = {}
+        self._names: dict[str, str] = {}
+        self._turns: dict[str, tuple[str, float]] = {}
+        """By node id, for nodes with the labels of a turn: the command that ends it, and since when."""
+
+    def apply(self, event: pb.WatchEvent) -> None:
+        is_gone = event.kind == pb.CHANGE_KIND_DELETE
+        if event.object.HasField("work"):
+            work = self._records.setdefault(event.object.work.id, pb.Work())
+            work.CopyFrom(event.object.work)
+            if is_gone or not unfinished(work):
+                del self._records[work.id]
+        elif event.object.HasField("node"):
+            node = event.object.node
+            self._names[node.id] = node.description.hostname or node.id
+            _, since = self._turns.pop(node.id, ("", node.updated_at.seconds))
+            if is_gone:
+                del self._names[node.id]
+            elif is_begun(node):
+                kind = "node reboot" if REBOOT_LABEL in node.spec.labels else "node upgrade"
+                self._turns[node.id] = (kind, since)
+
+    def under_way(self, now: float) -> list[str]:
+        """Describes the commands that still run."""
+        alive = (work for work in self._records.values() if is_alive(work, now))
+        lines = [f"{describe_work(work)}, for {self._subject(work)}" for work in alive]
+        return lines + [f"the restart of {self._names[node_id]}" for node_id in self._unrecorded(now)]
+
+    def problems(self, now: float) -> Iterator[Problem]:
+        for work in self._left(now):
+            reason = f"{describe_work(work)} {_ENDS.get(work.state, _ENDS[pb.WORK_STATE_RUNNING])}."
+            where = " in the project's folder" if work.spec.kind in ("compose up", "compose import") else ""
+            advice = f'To finish it, run "{work.spec.command}"{where}.'
+            if not work.spec.command:
+                advice = "To finish it, make the same change in the dashboard again."
+            title = f'"{work.spec.kind}" has not finished for {self._subject(work)}'
+            yield Problem(WARNING, "work", work.spec.name, title, reason, work.created_at.seconds, advice)
+        for node_id in self._unrecorded(now):
+            (kind, since), name = self._turns[node_id], self._names[node_id]
+            if now - since > UNRECORDED_SECONDS:
+                title = f'"{kind}" has not finished for {name}'
+                reason = "The node still has the labels of its turn to restart."
+                advice = f'To finish it, run "swarmlet {kind} {name}".'
+                yield Problem(WARNING, "work", f"node {node_id}", title, reason, since, advice)
+
+    def _left(self, now: float) -> Iterator[pb.Work]:
+        """Yields, for each subject, the work that nobody drives and that can still be finished."""
+        for record in self._records.values():
+            work = min(unfinished(record), key=lambda each: each.spec.is_partial)
+            # Only on a stack can some command always end it, if need be `stack rm`.
+            is_given_up = not is_for_stack(work) and now - work.expires_at.seconds > RESUME_SECONDS
+            has_lost_nodes = work.spec.node_ids and self._names.keys().isdisjoint(work.spec.node_ids)
+            if not (is_alive(record, now) or is_given_up or has_lost_nodes):
+                yield work
+
+    def _unrecorded(self, now: float) -> list[str]:
+        """The nodes whose turn has begun, and that no listed record has."""
+        listed = [*self._left(now), *(work for work in self._records.values() if is_alive(work, now))]
+        return sorted(self._turns.keys() - {node_id for work in listed for node_id in work.spec.node_ids})
+
+    def _subject(self, work: pb.Work) -> str:
+        names = sorted(self._names[each] for each in work.spec.node_ids if each in self._names)
+        return ", ".join(names) if 0 < len(names) <= 3 else work.spec.name
