@@ -31,6 +31,7 @@ _KINDS: Final = (
     "image",
     "certificate",
     "backup",
+    "work",
 )
 """In the order in which problems of one severity are listed."""
 
