@@ -53,6 +53,12 @@ def block_on(work: Callable[[], Awaitable[R]]) -> R:
     return result
 
 
+def current_thread() -> _Thread:
+    """The calling thread of a program."""
+    thread: _Thread = _current.thread
+    return thread
+
+
 def stand_ins() -> dict[ModuleType | type, object]:
     """What a program's modules must get in the place of the standard library's modules and classes."""
 

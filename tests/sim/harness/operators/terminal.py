@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import walk_packages
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
@@ -29,6 +29,8 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2
 from swarmlet.cli import client, root
 from swarmlet.control.grpc import add_control_to_server
+from swarmlet.control.interface import CallOptions
+from swarmlet.monitoring import report
 from swarmlet.registry import distribution, pinning
 from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.convergence.convergence import Convergence
@@ -157,13 +159,26 @@ def _local_server(manager: SimManager) -> Server:
     async def info(*_: object) -> pb.SwarmInfoResponse:
         return pb.SwarmInfoResponse(runtime="docker")
 
+    async def list_problems(*_: object) -> pb.ListProblemsResponse:
+        leader = manager.raft.leader
+        known = pb.SwarmInfoResponse(leader_id=leader.node_id if leader else "")
+        node = SimpleNamespace(
+            hostname=manager.address, info=lambda: known, control=manager.control.with_options
+        )
+        with mock.patch.object(report, "time", SimpleNamespace(time=lockstep.wall_clock)):
+            return await report.report(cast(Any, node), CallOptions())
+
     server = Server()
     add_control_to_server(manager.control.with_options, cast(grpc.aio.Server, server))
-    handler = grpc.unary_unary_rpc_method_handler(
-        info, pb.SwarmInfoRequest.FromString, pb.SwarmInfoResponse.SerializeToString
-    )
+    handlers = {
+        name: grpc.unary_unary_rpc_method_handler(answer, request.FromString, response.SerializeToString)
+        for name, answer, request, response in (
+            ("Info", info, pb.SwarmInfoRequest, pb.SwarmInfoResponse),
+            ("ListProblems", list_problems, pb.ListProblemsRequest, pb.ListProblemsResponse),
+        )
+    }
     service = control_pb2.DESCRIPTOR.services_by_name["LocalSwarm"]
-    server.add_registered_method_handlers(service.full_name, {"Info": handler})
+    server.add_registered_method_handlers(service.full_name, handlers)
     return server
 
 

@@ -1,0 +1,205 @@
+"""Records of work: who wins, whose turn it is, and what is listed."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Overtaken
+from swarmlet.api.features import WORK_LEVEL
+from swarmlet.control.resources import work as records
+from swarmlet.monitoring.problems.work import UNRECORDED_SECONDS, WorkProblems
+from swarmlet.rules.work import LEASE_SECONDS, RESUME_SECONDS
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_cluster, a_node
+from tests.unit.control.fakes import a_spec, make_desk
+
+FINISHED, FAILED, INTERRUPTED = pb.WORK_STATE_FINISHED, pb.WORK_STATE_FAILED, pb.WORK_STATE_INTERRUPTED
+
+
+class Swarm:
+    def __init__(self, *objects, level=WORK_LEVEL):
+        nodes = (a_node(name, id=name) for name in ("one", "two"))
+        self.desk = make_desk(a_cluster(feature_level=level), *nodes, *objects)
+        self.view, self.now = self.desk.store.view, NOW
+        self.desk.control.now = lambda: self.now
+        self.control = self.desk.control.by(pb.Author(kind="user", name="ann"))
+
+    def wait(self, seconds):
+        self.now += timedelta(seconds=seconds)
+
+    async def start(self, name="stack shop", kind="stack deploy", **fields):
+        """Returns the request of a command that starts now."""
+        self.wait(1)
+        seen = await self.control.get_work(pb.GetWorkRequest(name=name))
+        spec = pb.WorkSpec(name=name, kind=kind, command=f"swarmlet {kind}", **fields)
+        return pb.BeginWorkRequest(spec=spec, seen_id=seen.work.id, started_at=seen.time)
+
+    async def begin(self, *words, **fields):
+        return (await self.control.begin_work(await self.start(*words, **fields))).id
+
+    async def reboot(self, *node_ids):
+        return await self.begin(f"the reboot of {node_ids}", "node reboot", node_ids=node_ids)
+
+    async def update(self, work_id, **fields):
+        return (await self.control.update_work(pb.UpdateWorkRequest(id=work_id, **fields))).obstacle
+
+    async def create(self, name, work_id=""):
+        await self.control.create_service(pb.CreateServiceRequest(spec=a_spec(name), work_id=work_id))
+
+    def advice(self):
+        found = WorkProblems()
+        for each in self.view.all_objects():
+            found.apply(pb.WatchEvent(object=wrap(each)))
+        return [problem.advice.split('"')[1] for problem in found.problems(self.now.timestamp())]
+
+    def pipeline(self):
+        """From now on, all tasks build their transactions before the first of those is applied."""
+        proposer = self.desk.store._proposer
+        propose = proposer.propose
+
+        async def later(data):
+            for _ in range(10):
+                await asyncio.sleep(0)
+            return await propose(data)
+
+        proposer.propose = later
+
+
+async def test_a_write_is_refused_even_if_the_takeover_is_only_in_the_log():
+    swarm = Swarm()
+    older, newer = await swarm.begin(), await swarm.start(kind="stack rm")
+    swarm.pipeline()
+
+    _, refusal = await asyncio.gather(
+        swarm.control.begin_work(newer), swarm.create("web", older), return_exceptions=True
+    )
+
+    assert isinstance(refusal, Overtaken) and '"stack rm" by user:ann' in str(refusal)
+    assert not swarm.view.services
+    await swarm.create("without-token")
+
+
+async def test_the_command_that_started_later_wins_whichever_begins_first():
+    swarm = Swarm()
+    first, second, third = [await swarm.start() for _ in range(3)]
+    await swarm.control.begin_work(second)
+
+    with pytest.raises(Overtaken):
+        await swarm.control.begin_work(first)
+    await swarm.control.begin_work(third)
+
+
+async def test_a_record_from_a_clock_that_was_ahead_blocks_nobody():
+    swarm = Swarm()
+    await swarm.begin()
+    swarm.wait(-3600)
+
+    assert await swarm.begin()
+
+
+async def test_of_two_commands_that_ask_at_once_one_gets_the_turn():
+    swarm = Swarm()
+    first, second = await swarm.reboot("one"), await swarm.reboot("two")
+    swarm.pipeline()
+
+    obstacles = await asyncio.gather(swarm.update(first, turn="one"), swarm.update(second, turn="two"))
+
+    assert obstacles == ["", 'it is the turn of one, for "node reboot" by user:ann']
+
+
+async def test_the_turn_of_an_interrupted_command_ends_by_itself():
+    swarm = Swarm()
+    first, second = await swarm.reboot("one"), await swarm.reboot("two")
+    await swarm.update(first, turn="one")
+    await swarm.update(first, state=INTERRUPTED)
+
+    assert await swarm.update(second, turn="two")
+    swarm.wait(LEASE_SECONDS)
+    assert not await swarm.update(second, turn="two")
+    assert swarm.advice() == ["swarmlet node reboot"]
+
+
+async def test_a_command_with_other_arguments_takes_over_the_nodes_of_one_that_is_gone():
+    swarm = Swarm()
+    sleeper = await swarm.reboot("one")
+    swarm.wait(LEASE_SECONDS)
+    rival = await swarm.reboot("one", "two")
+
+    await swarm.update(rival, turn="one")
+
+    assert swarm.advice() == []
+    with pytest.raises(Overtaken):
+        await swarm.update(sleeper, turn="one")
+
+
+@pytest.mark.parametrize(("is_partial", "end"), [(True, FINISHED), (False, FAILED)])
+async def test_a_half_deployment_stays_listed_after_a_partial_or_refused_command(is_partial, end):
+    swarm = Swarm()
+    await swarm.update(await swarm.begin(), state=INTERRUPTED)
+
+    await swarm.update(await swarm.begin(kind="compose stop", is_partial=is_partial), state=end)
+
+    assert swarm.advice() == ["swarmlet stack deploy"]
+    await swarm.update(await swarm.begin(kind="stack rm"), state=FINISHED)
+    assert swarm.advice() == []
+
+
+async def test_a_failure_is_listed_only_after_a_change():
+    swarm = Swarm()
+    await swarm.update(await swarm.begin(), state=FAILED)
+    assert swarm.advice() == []
+
+    await swarm.create("web", work_id := await swarm.begin())
+    await swarm.update(work_id, state=FAILED)
+
+    assert swarm.advice() == ["swarmlet stack deploy"]
+
+
+async def test_only_work_on_stacks_is_listed_for_more_than_a_day():
+    swarm = Swarm()
+    await swarm.begin(), await swarm.begin("host new", "node add")
+    assert swarm.advice() == []
+
+    swarm.wait(RESUME_SECONDS)
+    assert len(swarm.advice()) == 2
+    swarm.wait(LEASE_SECONDS + 1)
+    assert swarm.advice() == ["swarmlet stack deploy"]
+
+
+def test_the_labels_that_an_older_client_has_left_are_listed():
+    swarm = Swarm(a_node("old", id="old", labels={"swarmlet.upgrade": "active"}))
+
+    swarm.wait(UNRECORDED_SECONDS + 1)
+
+    assert swarm.advice() == ["swarmlet node upgrade old"]
+
+
+async def test_records_are_bounded_and_finished_ones_make_room_first(monkeypatch):
+    monkeypatch.setattr(records, "RECORDS_MAX", 2)
+    swarm = Swarm()
+    await swarm.begin("a")
+    await swarm.update(await swarm.begin("b"), state=FINISHED)
+
+    await swarm.begin("c")
+    assert [each.spec.name for each in swarm.view.work] == ["a", "c"]
+    await swarm.begin("d")
+    assert [each.spec.name for each in swarm.view.work] == ["c", "d"]
+    with pytest.raises(InvalidArgument):
+        await swarm.begin("x" * records.SPEC_BYTES_MAX)
+
+
+async def test_older_managers_get_no_record():
+    with pytest.raises(FailedPrecondition, match="feature level 8"):
+        await Swarm(level=WORK_LEVEL - 1).begin()
+
+
+async def test_records_are_in_snapshots_and_not_in_the_audit_log():
+    swarm, other = Swarm(), Swarm()
+    await swarm.update(await swarm.begin())
+
+    other.desk.store.restore(9, b"".join(swarm.desk.store.snapshot()))
+
+    assert [*other.view.work] == [*swarm.view.work] != []
+    assert not any(part.records for part in swarm.view.history.snapshot())
