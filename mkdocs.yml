@@ -77,6 +77,7 @@ nav:
       - reference/services.md
       - reference/compose.md
       - reference/compose-commands.md
+      - reference/interrupted.md
       - reference/routes.md
       - reference/certificates.md
       - reference/network.md

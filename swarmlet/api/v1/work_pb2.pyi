@@ -166,8 +166,7 @@ class Removal(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
-    KEPT_SOURCES_FIELD_NUMBER: _builtins.int
-    KEPT_CONFIG_IDS_FIELD_NUMBER: _builtins.int
+    CONFIG_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services that the user has named; none for the whole project."""
@@ -179,23 +178,20 @@ class Removal(_message.Message):
         """The sources of the project's own volumes that they mount."""
 
     @_builtins.property
-    def kept_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The mounts with files that git does not track, and the configs that have those files."""
+    def config_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The configs that it does not keep."""
 
-    @_builtins.property
-    def kept_config_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         services: _abc.Iterable[_builtins.str] | None = ...,
         volumes: _abc.Iterable[_builtins.str] | None = ...,
-        kept_sources: _abc.Iterable[_builtins.str] | None = ...,
-        kept_config_ids: _abc.Iterable[_builtins.str] | None = ...,
+        config_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept_config_ids", b"kept_config_ids", "kept_sources", b"kept_sources", "keys", b"keys", "services", b"services", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config_ids", b"config_ids", "keys", b"keys", "services", b"services", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

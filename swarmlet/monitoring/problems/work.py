@@ -66,6 +66,8 @@ class WorkProblems:
             advice = f'To finish it, run "{work.spec.command}"{where}.'
             if not work.spec.command:
                 advice = "To finish it, make the same change in the dashboard again."
+            if is_for_stack(work):
+                advice += " Any other deployment, rollback or removal of the whole stack ends it too."
             title = f'"{work.spec.kind}" has not finished for {self._subject(work)}'
             yield Problem(WARNING, "work", work.spec.name, title, reason, work.created_at.seconds, advice)
         for node_id in self._unrecorded(now):

@@ -9,6 +9,8 @@ import structlog
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
+from swarmlet.api.errors import Overtaken
+from swarmlet.api.features import WORK_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.registry import pinning
 from swarmlet.registry.pinning import PinnedImage
@@ -125,6 +127,28 @@ async def test_a_stack_is_removed_with_all_that_is_its_own() -> None:
         assert (await pages.act("stack rm", id="shop"))[0] == 404
 
         assert [service.spec.name for service in pages.desk.store.view.services] == ["web"]
+
+
+async def test_a_removal_overtakes_a_command_on_the_same_stack() -> None:
+    service = a_service("shop_web")
+    service.spec.labels[STACK_LABEL] = "shop"
+    async with the_pages(service) as pages:
+        await pages.log_in(**OPERATOR)
+        control, view = pages.desk.control, pages.desk.store.view
+
+        def raise_level(transaction) -> None:
+            with transaction.edit(view.cluster()) as cluster:
+                cluster.feature_level = WORK_LEVEL
+
+        await pages.desk.store.update(raise_level)
+        spec = pb.WorkSpec(name="stack shop", kind="stack deploy")
+        older = await control.begin_work(pb.BeginWorkRequest(spec=spec))
+
+        assert await pages.act("stack rm", id="shop") == (200, {"warnings": []})
+
+        assert [each.state for each in view.work] == [pb.WORK_STATE_FINISHED]
+        with pytest.raises(Overtaken, match="stack rm"):
+            await control.update_work(pb.UpdateWorkRequest(id=older.id))
 
 
 async def test_the_networks_of_a_removed_stack_go_once_its_tasks_have_ended() -> None:

@@ -211,16 +211,16 @@ def take_down(work: Work, keys: Sequence[str], given: Mapping[str, Any]) -> None
 
 def _remove_project(work: Work, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
     client, removal = work.client, work.spec.removal
-    # Only the services know which of the configs are in use, and a second run may find none of them.
-    if not removal.kept_sources:
-        configs = client.find(pb.Config, stack_filter(name))
-        kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
-        removal.kept_sources.extend(kept)
-        removal.kept_config_ids.extend(config.id for parts in kept.values() for config in parts)
-    kept_ids, sources = set(removal.kept_config_ids), sorted(set(removal.kept_sources))
+    # Only the services tell which configs are outdated, and a second run may find none of them.
+    used = {each.config_id for s in services for each in s.spec.task_template.container_spec.configs}
+    outdated = set(removal.config_ids) - used
+    configs = [each for each in client.find(pb.Config, stack_filter(name)) if each.id not in outdated]
+    kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
+    kept_ids = {config.id for parts in kept.values() for config in parts}
+    removal.config_ids[:] = sorted({*outdated, *(config.id for config in configs)} - kept_ids)
     remove_stacks(client, {name: work}, given["wait_timeout"], detach=False, kept_ids=kept_ids)
-    if sources:
-        text = f"Keeping the files of {', '.join(sources)}, since git does not track all of them"
+    if kept:
+        text = f"Keeping the files of {', '.join(sorted(kept))}, since git does not track all of them"
         click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
 
 

@@ -34,7 +34,7 @@ from tests.sim.harness.world.clusterworld import ClusterWorld
 from tests.sim.harness.world.volumes import VolumeEngine
 
 KILLED = 137
-_CHANGES = {operation.rpc for operation in OPERATIONS if operation.is_change}
+_CHANGES = {operation.rpc for operation in OPERATIONS if operation.is_change} - {"ExportVolume"}
 _OLD_VERSION = "0.2.0"
 
 
@@ -118,7 +118,8 @@ class Trial:
             ),
             "networks": sorted(each.spec.name for each in view.networks),
             "files": {f.spec.name: f.spec.data for f in (*view.secrets, *view.configs) if not f.replaced_by},
-            "volumes": sorted((name, copy.data) for name, copy in volumes),
+            # An import that is repeated copies again, and keeps its first copy as superseded.
+            "volumes": sorted((name, copy.data) for name, copy in volumes if copy.mark is None),
             "claims": sorted(each.spec.name for each in view.volume_claims),
             "nodes": {each.id: deepcopy(each.spec) for each in view.nodes},
             "upgraded": sorted(self.upgraded),

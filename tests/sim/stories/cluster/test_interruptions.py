@@ -101,7 +101,7 @@ CASES = {
     "compose stop": Case(compose(2, "stop"), compose(2, "start"), [up(2)]),
     "compose start": Case(compose(2, "start"), compose(2, "stop"), [up(2), compose(2, "stop")]),
     "compose restart": Case(compose(2, "restart"), up(3), [up(2)]),
-    "compose import": Case(compose(2, "import --replace --node w0 ssh://old")),
+    "compose import": Case(compose(2, "import --node w0 ssh://old")),
     "swarm import": Case("swarm import DIR/docker.json"),
     "node add": Case("node add root@w0", before=[lose_w2]),
     "node upgrade": Case("node upgrade w0 w1", before=[WEB]),
@@ -233,10 +233,14 @@ async def unless_well(swarm):
 
 @pytest.mark.parametrize("name", ["stack deploy", "compose down, volumes", "node upgrade", "node reboot"])
 def test_a_command_is_killed_or_frozen_half_way(directory, name):
-    assert [*faults_of(directory, CASES[name], lambda count: [count // 2 + 1])] == []
+    faults = [*faults_of(directory, CASES[name], lambda count: [count // 2 + 1])]
+
+    assert not faults, "\n".join(faults)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_a_command_is_killed_or_frozen_at_each_write(directory, name):
-    assert [*faults_of(directory, CASES[name], lambda count: range(1, count + 1))] == []
+    faults = [*faults_of(directory, CASES[name], lambda count: range(1, count + 1))]
+
+    assert not faults, "\n".join(faults)

@@ -79,6 +79,26 @@ def test_an_undrained_node_that_stays_away_also_stops_the_next_run(cluster, host
     assert [each.exit_code for each in results] == [1, 1] and set(hosts.restarted) == {"worker"}
 
 
+def test_a_node_that_stays_away_stops_runs_for_other_nodes_until_the_advice_is_followed(cluster, hosts):
+    hosts.after_restart = lambda name: name == "worker" and hosts.set_state(name, pb.NODE_STATE_DOWN)
+    cluster.run(*UPGRADE, "worker")
+
+    refusal = cluster.run(*UPGRADE, "two").stderr
+    assert hosts.restarted == ["worker"]
+    cluster.run(*refusal.split("without it: swarmlet ")[1].splitlines()[0].split())
+
+    assert cluster.run(*UPGRADE, "two").exit_code == 0 and hosts.labels() == set()
+    assert cluster.view.nodes.get("worker").spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+
+
+def test_the_playbook_keeps_its_turn_between_its_steps(cluster, hosts, step):
+    step("begin", "two", "--drain=False")
+
+    assert "it is the turn of two" in cluster.run(*UPGRADE, "three").stderr and hosts.restarted == []
+    step("finish", "two", "")
+    assert cluster.run(*UPGRADE, "three").exit_code == 0
+
+
 def test_both_ways_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step):
     hosts.set_version("two", "0.10.0")
 
