@@ -14,7 +14,7 @@ from swarmlet.api.features import WORK_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.registry import pinning
 from swarmlet.registry.pinning import PinnedImage
-from tests.builders import a_network, a_node, a_service, a_task
+from tests.builders import a_cluster, a_network, a_node, a_service, a_task
 from tests.unit.dashboard.pages import Pages, the_pages
 from tests.unit.registry.memory_registry import answering
 
@@ -132,15 +132,9 @@ async def test_a_stack_is_removed_with_all_that_is_its_own() -> None:
 async def test_a_removal_overtakes_a_command_on_the_same_stack() -> None:
     service = a_service("shop_web")
     service.spec.labels[STACK_LABEL] = "shop"
-    async with the_pages(service) as pages:
+    async with the_pages(a_cluster(feature_level=WORK_LEVEL), service) as pages:
         await pages.log_in(**OPERATOR)
         control, view = pages.desk.control, pages.desk.store.view
-
-        def raise_level(transaction) -> None:
-            with transaction.edit(view.cluster()) as cluster:
-                cluster.feature_level = WORK_LEVEL
-
-        await pages.desk.store.update(raise_level)
         spec = pb.WorkSpec(name="stack shop", kind="stack deploy")
         older = await control.begin_work(pb.BeginWorkRequest(spec=spec))
 

@@ -53,7 +53,7 @@ def test_a_removal_tells_what_does_not_end(cluster: Cluster) -> None:
 
     assert result.exit_code == 1
     assert "Waiting for 1 task to end\n" in result.stdout
-    assert result.stderr == "shop_web.1 did not end in time: run `swarmlet stack rm shop` again later\n"
+    assert result.stderr == "shop_web.1 did not end in time: run the command again later\n"
 
 
 def test_an_interrupted_rotation_of_the_root_ends_as_other_waiting(
