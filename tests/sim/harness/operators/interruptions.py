@@ -118,8 +118,7 @@ class Trial:
             ),
             "networks": sorted(each.spec.name for each in view.networks),
             "files": {f.spec.name: f.spec.data for f in (*view.secrets, *view.configs) if not f.replaced_by},
-            # An import that is repeated copies again, and keeps its first copy as superseded.
-            "volumes": sorted((name, copy.data) for name, copy in volumes if copy.mark is None),
+            "volumes": sorted((name, copy.data) for name, copy in volumes),
             "claims": sorted(each.spec.name for each in view.volume_claims),
             "nodes": {each.id: deepcopy(each.spec) for each in view.nodes},
             "upgraded": sorted(self.upgraded),

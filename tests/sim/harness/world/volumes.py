@@ -13,7 +13,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound
-from swarmlet.rules.volumes import volume_names
+from swarmlet.rules.volumes import import_name, volume_names
 from swarmlet.runtime.base import TaskRejected
 from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.engine import Engine
@@ -117,7 +117,9 @@ class VolumeEngine(Engine):
 
     def _install(self, name: str, install: pb.VolumeInstall) -> None:
         filled = self._unused(install.filled)
-        self.volumes.setdefault(name, Copy())
+        if install.filled == import_name(name) and self.volumes.get(name, Copy()).data == filled.data != b"":
+            return
+        self.volumes.setdefault(name, Copy(imported_ns=filled.imported_ns))
         copy = self._unused(name)
         if filled.data:
             if copy.data:
