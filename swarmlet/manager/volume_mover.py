@@ -27,6 +27,7 @@ from swarmlet.api.ids import id_from
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.control.agents import AgentCaller, InputPipe, TransientError
 from swarmlet.control.operations.volume_calls import call_node, complete_call
+from swarmlet.control.operations.volume_moves import check_still_fits
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.manager.orchestrator.tasks import stop
@@ -222,7 +223,7 @@ class _Move:
         raise FailedPrecondition(f"node {self._store.view.hostname(self._target)} did not finish the copy")
 
     async def _report(self) -> None:
-        """Stores the progress for whoever watches. Raises FailedPrecondition when a user cancels the move."""
+        """Stores the progress for whoever watches. Raises FailedPrecondition as `_current` does."""
 
         def report(tx: Transaction) -> None:
             for volume in self._volumes:
@@ -300,10 +301,17 @@ class _Move:
 
 
 def _current(tx: Transaction, volume: _Volume) -> pb.VolumeClaim:
-    """Returns the volume's claim. Raises FailedPrecondition if a user has cancelled its move."""
+    """Returns the volume's claim.
+
+    Raises FailedPrecondition if a user has cancelled its move, or has since kept its tasks off the target.
+    """
     claim = tx.get(pb.VolumeClaim, volume.claim.id)
     if claim is None or not _is_own_attempt(claim, volume) or claim.move.is_cancelled:
         raise FailedPrecondition("the move was cancelled")
+    target = tx.view.nodes.get(claim.move.target_node_id)
+    # A restore goes on: its source has no data to which its tasks should return.
+    if target is not None and not claim.move.filled_volume:
+        check_still_fits(tx.view, volume.key, target)
     return claim
 
 

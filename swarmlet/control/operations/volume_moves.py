@@ -19,7 +19,7 @@ from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.operations.volume_companions import describe_move, with_companions
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
-from swarmlet.placement.fit import model_task, why_never_fit, why_unfit
+from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
 from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -40,6 +40,8 @@ SPARE_BYTES = 16 << 20
 """What the target's disk must have left after the move."""
 
 _MAKE_FIT = "choose another node, or first let the service run on both"
+_LASTING_FILTERS = tuple(each for each in NEW_DATA_FILTERS if each.reason != "availability")
+"""A move outlasts a restart of its target's daemon, during which that node is not available."""
 
 
 class _Occupied(FailedPrecondition):
@@ -307,6 +309,13 @@ def _check(view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node) -> No
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
     if reason := why_never_fit(target, following_tasks(view, key)):
         raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_MAKE_FIT}")
+
+
+def check_still_fits(view: Tables, key: VolumeKey, target: pb.Node) -> None:
+    """Raises FailedPrecondition if the volume's tasks may no longer run on the target of its move."""
+    _check_target(view, key, target)
+    if reason := why_never_fit(target, following_tasks(view, key), filters=_LASTING_FILTERS):
+        raise FailedPrecondition(f"{reason}: {_MAKE_FIT}")
 
 
 def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:

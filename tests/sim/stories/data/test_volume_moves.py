@@ -11,6 +11,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.cli import losses
+from swarmlet.manager import volume_mover
 from swarmlet.rules.volumes import is_moving, volume_names
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.runs.search import without_collection
@@ -156,6 +157,27 @@ def test_a_move_that_is_cancelled_between_two_volumes_leaves_all_where_they_were
         await shop.at_rest()
 
         assert shop.places() == STAYED and shop.volumes("w1") == {}
+
+    tell(story)
+
+
+@pytest.mark.parametrize("change", ["--availability drain", "--availability pause", "--label-rm first"])
+@pytest.mark.parametrize("is_noticed_last", [False, True], ids=["while copying", "at the end"])
+def test_a_move_is_given_up_if_its_services_can_no_longer_run_on_the_target(
+    tell, monkeypatch, change, is_noticed_last
+):
+    if is_noticed_last:
+        monkeypatch.setattr(volume_mover, "PROGRESS_SECONDS", 3600.0)
+
+    async def story(shop):
+        await shop.run("volume move --detach a w1")
+        await shop.between_two_volumes()
+
+        await shop.run(f"node update {change} w1")
+        await shop.at_rest()
+
+        assert shop.places() == STAYED and shop.volumes("w1") == {}
+        assert all("w1" in claim.move.error for claim in shop.view.volume_claims if claim.spec.name in "abc")
 
     tell(story)
 
