@@ -78,15 +78,17 @@ def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_
         node.swarmlet("swarm", "join", "--token", token, daemons.nodes["manager1"].cluster_address)
     old = unlock_key(first)
     stop(daemons, "manager3")
+    first.until(lambda: "Unreachable" in first.swarmlet("node", "ls"), "manager3 missed")
 
-    output = first.swarmlet("swarm", "unlock-key", "--rotate")
+    output = first.swarmlet("swarm", "unlock-key", "--rotate", errors=True)
 
     new = unlock_key(first)
     assert new != old
     assert output.startswith("Successfully rotated manager unlock key.\n\n")
     assert f"    {new}\n" in output
+    assert "WARNING: keep the old unlock key: manager3 cannot be reached" in output
     daemons.ready("manager3")
-    assert "invalid key" in third.swarmlet("swarm", "unlock", stdin=f"{new}\n", fails=True)
+    assert "needs the old key" in third.swarmlet("swarm", "unlock", stdin=f"{new}\n", fails=True)
     before = keys_of(daemons, "manager3")
     third.swarmlet("swarm", "unlock", stdin=f"{old}\n")
     third.until(lambda: keys_of(daemons, "manager3") != before, "the keys sealed anew")
@@ -104,6 +106,7 @@ def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_
     output = first.swarmlet("swarm", "update", "--autolock=true")
     assert output.startswith("Swarm updated.\nTo unlock a swarm manager after it restarts")
     assert unlock_key(first) in output
+    assert '"swarmlet swarm unlock-key"' in first.swarmlet("swarm", "update", "--autolock=true", errors=True)
     first.until(lambda: all(is_sealed(daemons, name) for name in daemons.nodes), "all managers locked")
 
 

@@ -27,6 +27,7 @@ from swarmlet.util.files import replace_file
 
 FILE_NAME = "keys"
 _MAGIC = "swarmlet-keys-1"
+_OLD_KEY_ADVICE = "A manager that was away while the key was rotated needs the old key once more"
 
 
 class Locked(FailedPrecondition):
@@ -95,7 +96,7 @@ class ManagerKeys:
             opened = unlockkey.sealing_key(unlock_key).open(sealed, _context(node_id, version))
             ring = _ring(json.loads(opened))
         except SealBroken:
-            raise unlockkey.InvalidUnlockKey from None
+            raise unlockkey.InvalidUnlockKey(_OLD_KEY_ADVICE) from None
         except (KeyError, TypeError, ValueError, AttributeError):
             raise Damaged(path, "is damaged") from None
         return cls(path, node_id, ring, unlock_key=unlock_key, cluster_version=version)

@@ -15,7 +15,14 @@ from swarmlet.cli import pb
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags, acme_secret_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
-from swarmlet.cli.commands.swarm.lock import get_unlock_key, how_to_unlock, unlock, unlock_key
+from swarmlet.cli.commands.swarm.lock import (
+    changing_key,
+    get_unlock_key,
+    how_to_unlock,
+    unlock,
+    unlock_key,
+    warn_of_absent_managers,
+)
 from swarmlet.cli.commands.swarm.restore import restore, resume
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
@@ -166,8 +173,9 @@ def init(
         _init_host(options, args[0], request, given)
         return
     client = options.of_one_node().connect()
-    response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
-    to_unlock = get_unlock_key(client) if given["autolock"] else ""
+    with changing_key(request.auto_lock):
+        response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
+        to_unlock = get_unlock_key(client) if request.auto_lock else ""
     warn(response.warnings, "WARNING: ")
     if response.runtime_note:
         click.echo(response.runtime_note, err=True)
@@ -419,7 +427,26 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
     client = ctx.obj.connect()
     url = _notify_url(given["notify"])
     login = _router_login(given)
-    cluster = client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login).cluster
+    if given["autolock"] is False and client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
+        warn_of_absent_managers(client)
+    with changing_key(bool(given["autolock"])):
+        cluster = client.update(pb.Cluster, None, edit, notify_url=url, router_pull_auth=login).cluster
+        _check_stored(cluster, given, url=url, login=login)
+        key = get_unlock_key(client) if given["autolock"] and not was_locking else ""
+    click.echo("Swarm updated.")
+    if given["backup_to"] not in (None, "off"):
+        click.echo(
+            'Test the repository with "swarmlet backup now", and keep the secret outside of the swarm too.'
+        )
+    if key:
+        click.echo(how_to_unlock(key))
+    elif given["autolock"]:
+        # An earlier run may have been killed before it showed the key.
+        click.echo('Autolock was on already: "swarmlet swarm unlock-key" shows the key.', err=True)
+
+
+def _check_stored(cluster: pb.Cluster, given: dict[str, Any], *, url: str | None, login: bytes) -> None:
+    """Raises CliError for settings that an older leader has ignored."""
     is_new = (
         login or given["router_access_log"] or given["router_keep_paths"] or given["router_metrics"] is False
     )
@@ -429,14 +456,6 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         raise CliError(f"--notify was not set: {TOO_OLD}")
     if cluster.spec.backup.repository and not cluster.HasField("backups"):
         raise CliError(f"backups were not set up: {TOO_OLD}")
-    key = get_unlock_key(client) if given["autolock"] and not was_locking else ""
-    click.echo("Swarm updated.")
-    if given["backup_to"] not in (None, "off"):
-        click.echo(
-            'Test the repository with "swarmlet backup now", and keep the secret outside of the swarm too.'
-        )
-    if key:
-        click.echo(how_to_unlock(key))
 
 
 def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:

@@ -6,15 +6,19 @@ An unlock key is typed or piped, never an argument: every user of the machine ca
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError
+from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.framework.command import BoolFlag, Command
+from swarmlet.cli.losses import Warnings
 from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.requests import warn
 from swarmlet.util.textfile import decode
 
 if TYPE_CHECKING:
@@ -22,6 +26,12 @@ if TYPE_CHECKING:
 
 UNLOCK_SECONDS = 60.0
 """A manager reads all of its state before it answers."""
+
+_REFUSALS = ("INVALID_ARGUMENT", "FAILED_PRECONDITION")
+_KEY_NOT_SHOWN = (
+    'the swarm may have an unlock key that was not shown: run "swarmlet swarm unlock-key" before a manager '
+    "restarts"
+)
 
 
 @click.command("unlock", cls=Command)
@@ -51,13 +61,44 @@ def unlock_key(options: GlobalOptions, quiet: bool, rotate: bool) -> None:
 
     client = options.connect()
     if rotate:
-        client.update(pb.Cluster, None, check, rotate_unlock_key=True)
-        if not quiet:
-            click.echo("Successfully rotated manager unlock key.\n")
-    key = get_unlock_key(client)
+        check(client.get(pb.Cluster))
+        warn_of_absent_managers(client)
+    with changing_key(rotate):
+        if rotate:
+            client.update(pb.Cluster, None, check, rotate_unlock_key=True)
+        key = get_unlock_key(client)
     if not key:
         raise CliError("no unlock key is set")
+    if rotate and not quiet:
+        click.echo("Successfully rotated manager unlock key.\n")
     click.echo(key if quiet else how_to_unlock(key))
+    if rotate and not quiet:
+        click.echo("\nKeep the old key too: a manager that has just stopped still needs it.", err=True)
+
+
+def warn_of_absent_managers(client: Client) -> None:
+    """Names the managers that would miss a change of the key. Raises CliError if the user then declines."""
+    unreachable = (
+        n for n in client.find(pb.Node) if n.manager_status.reachability == pb.REACHABILITY_UNREACHABLE
+    )
+    if names := sorted(node.description.hostname for node in unreachable):
+        warning = (
+            f"keep the old unlock key: {', '.join(names)} cannot be reached, and will open only with that "
+            'key. "swarmlet swarm unlock-key" shows it only until this change is made'
+        )
+        Warnings().give([warning], asks=True)
+
+
+@contextmanager
+def changing_key(is_changing: bool) -> Iterator[None]:
+    """Says how to get the key if the block, which sets a new one and reads it, ends half-way."""
+    try:
+        yield
+    except (KeyboardInterrupt, CliError) as error:
+        is_refused = isinstance(error, DaemonError) and error.code.name in _REFUSALS
+        if is_changing and not is_refused:
+            warn([_KEY_NOT_SHOWN], "WARNING: ")
+        raise
 
 
 def get_unlock_key(client: Client) -> str:

@@ -2,11 +2,16 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest import mock
 
 import grpc
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.cli import pb as pb_of_commands
+from swarmlet.cli.commands.swarm import lock
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.losses import Warnings
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, lines, node, service, task
 
 
@@ -303,8 +308,39 @@ def test_update_shows_the_unlock_key_only_when_it_turns_autolock_on(cluster: Fak
 
     assert first.stdout == "Swarm updated.\n" + HOW_TO_UNLOCK.format("SWMKEY-1-k")
     assert again.stdout == off.stdout == "Swarm updated.\n"
+    assert '"swarmlet swarm unlock-key"' in again.stderr
     requested = [r.spec.encryption_config.auto_lock_managers for r in cluster.asked(pb.UpdateClusterRequest)]
     assert requested == [True, True, False]
+
+
+@pytest.mark.parametrize("line", ["init --autolock", "update --autolock", "unlock-key --rotate"])
+@pytest.mark.parametrize("failure", [KeyboardInterrupt(), CliError("the connection was lost")])
+def test_a_command_that_ends_before_it_shows_a_new_key_says_how_to_get_it(
+    cluster, monkeypatch, line, failure
+):
+    cluster.cluster.spec.encryption_config.auto_lock_managers = "rotate" in line
+    monkeypatch.setattr(pb_of_commands, "GetUnlockKeyRequest", mock.Mock(side_effect=failure))
+
+    result = cluster.run("swarm", *line.split())
+
+    assert result.exit_code != 0
+    assert 'run "swarmlet swarm unlock-key" before a manager restarts' in result.stderr
+
+
+@pytest.mark.parametrize("line", ["update --autolock=false", "unlock-key --rotate -q"])
+def test_the_key_of_a_manager_that_is_away_is_dropped_only_after_a_warning(cluster, monkeypatch, line):
+    cluster.cluster.spec.encryption_config.auto_lock_managers = True
+    away = cluster.nodes[-1]
+    away.manager_status.reachability = pb.REACHABILITY_UNREACHABLE
+    warnings = Warnings()
+    warnings.can_ask = True
+    monkeypatch.setattr(lock, "Warnings", lambda: warnings, raising=False)
+
+    declined = cluster.run("swarm", *line.split(), input="n\n")
+
+    assert f"keep the old unlock key: {away.description.hostname} cannot be reached" in declined.stderr
+    assert declined.exit_code == 1 and not cluster.asked(pb.UpdateClusterRequest)
+    assert cluster.run("swarm", *line.split(), input="y\n").exit_code == 0
 
 
 def test_unlock_key_is_shown_and_rotated(cluster: FakeDaemon) -> None:
