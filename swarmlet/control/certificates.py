@@ -12,16 +12,23 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.errors import AlreadyExists, InvalidArgument, PermissionDenied, Unauthenticated
+from swarmlet.api.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    Unauthenticated,
+)
 from swarmlet.api.features import require_level
 from swarmlet.api.ids import id_from
 from swarmlet.ca import rotation, tokens
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
 from swarmlet.control.bootstrap import inherit_labels, new_node
-from swarmlet.control.former_nodes import former_note
+from swarmlet.control.former_nodes import former_note, unfinished_joins
 from swarmlet.control.leader_only import not_leader
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.raft.consensus import Consensus
+from swarmlet.rules.joins import is_unfinished_join
 from swarmlet.store.store import Store, Transaction
 from swarmlet.transport.authorization import Peer
 
@@ -42,9 +49,10 @@ class CertificateAuthority:
         """Admits a machine to the cluster, in the role that its token gives.
 
         The same key always gets the same node, so a joining node may repeat a request that failed
-        half-way. Raises Unauthenticated for a token that is not (or no longer) the cluster's,
-        VersionTooOld for a manager that could not follow the others, InvalidArgument, NotLeader,
-        Unavailable or UnknownOutcome.
+        half-way. With another key, it replaces the entries of its host's unfinished joins.
+
+        Raises Unauthenticated for a token that is not (or no longer) the cluster's, VersionTooOld for a
+        manager that could not follow the others, InvalidArgument, NotLeader, Unavailable or UnknownOutcome.
         """
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
@@ -120,6 +128,27 @@ class CertificateAuthority:
             manager_lock=_manager_lock(cluster, role),
         )
 
+    async def withdraw(self, peer: Peer) -> None:
+        """Removes the entry of a node that has given up its join.
+
+        Raises FailedPrecondition if it has joined, NotLeader, Unavailable or UnknownOutcome.
+        """
+        if not self.consensus.is_leader:
+            raise not_leader(self.consensus)
+
+        def remove(transaction: Transaction) -> None:
+            node = transaction.get(pb.Node, peer.node_id)
+            if node is None:
+                return
+            # A manager has a session before it learns that it gets no vote. It may remove any node anyway.
+            is_manager = peer.role == node.spec.role == pb.NODE_ROLE_MANAGER
+            votes = any(manager.node_id == node.id for manager in self.managers())
+            if votes or not (is_manager or is_unfinished_join(node)):
+                raise FailedPrecondition(f'node {node.id} has joined: remove it with "swarmlet node rm"')
+            transaction.delete(pb.Node, node.id)
+
+        await self.store.update(remove)
+
     def _sign(self, cluster: pb.Cluster, csr_pem: bytes, node_id: str, role: pb.NodeRole.ValueType) -> bytes:
         node = self.store.view.nodes.get(node_id)
         return rotation.signer(cluster.root_ca).sign(
@@ -135,6 +164,8 @@ class CertificateAuthority:
     async def _add(self, node: pb.Node) -> None:
         def create(transaction: Transaction) -> None:
             if transaction.view.nodes.get(node.id) is None:
+                for earlier in unfinished_joins(transaction.view, node):
+                    transaction.delete(pb.Node, earlier.id)
                 inherit_labels(transaction, node)
                 transaction.create(node)
 

@@ -1,7 +1,7 @@
 """The entries that a host leaves behind when it joins again under a new id, and advice about them.
 
 A name alone does not identify a host: many are called "debian". So an entry counts as a former one of a node
-only if it is Down, and has both its name and its address.
+only if it is Down or has never connected, and has both its name and its address.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.labels import user_labels
+from swarmlet.rules.joins import is_unfinished_join
 from swarmlet.store.tables import Tables
 
 
@@ -19,6 +20,13 @@ def present_node(namesakes: Sequence[pb.Node]) -> pb.Node | None:
     up = [node for node in namesakes if node.status.state != pb.NODE_STATE_DOWN]
     is_one_host = len({node.status.addr for node in namesakes}) == 1
     return up[0] if is_one_host and len(up) == 1 else None
+
+
+def unfinished_joins(view: Tables, joiner: pb.Node) -> list[pb.Node]:
+    """Returns the entries that a joining host has left in earlier attempts."""
+    hostname = joiner.description.hostname
+    namesakes = view.nodes.find("hostname", hostname) if hostname else []
+    return [each for each in namesakes if each.status.addr == joiner.status.addr and is_unfinished_join(each)]
 
 
 def removal_commands(node: pb.Node) -> list[str]:

@@ -12,7 +12,7 @@ from swarmlet.manager.orchestrator.services import GLOBAL, REPLICATED
 from swarmlet.manager.overlaykeys import OVERLAY_KEYS
 from swarmlet.manager.reconcile import Controller
 from swarmlet.manager.returning_tasks import ReturningTasks
-from swarmlet.manager.rotation import ROOT_ROTATION
+from swarmlet.manager.rotation import ROOT_ROTATION, UnfinishedJoins
 from swarmlet.manager.router import RouterController
 from swarmlet.manager.scheduler.rebalance import Rebalancer
 from swarmlet.manager.scheduler.scheduler import Scheduler
@@ -35,6 +35,7 @@ def all_controllers(usage: UsageCache) -> list[Controller]:
         Autoscaler(usage),
         Reaper(),
         ROOT_ROTATION,
+        UnfinishedJoins(),
         OVERLAY_KEYS,
         RouterController(),
         SecretGarbageCollector(),

@@ -24,7 +24,7 @@ from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
-from swarmlet.node import manager_loader
+from swarmlet.node import joining, manager_loader
 from swarmlet.node.address_watch import save_if_moved, watch_address
 from swarmlet.node.clients.engine_api import serve_docker_clients
 from swarmlet.node.clients.lazydashboard import LazyDashboard
@@ -47,8 +47,6 @@ from swarmlet.node.stopping import StopSignals, depart
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.base import Runtime
-from swarmlet.transport.addresses import split_address
-from swarmlet.transport.bootstrap import join
 from swarmlet.transport.ttrpc.server import Server
 from swarmlet.util.task_set import TaskSet, run_to_completion
 
@@ -273,38 +271,18 @@ class Daemon:
         advertise.check_data_path(request.data_path_addr)
         async with self._outside_a_swarm():
             choice = await decide(self._config)
-            listen = advertise.requested_listen_address(request.listen_addr, self._config)
+            identity, membership, response = await joining.request_identity(request, self._config)
             try:
-                advertised = self._advertise(request.advertise_addr, listen)
-            except SwarmletError:
-                if request.advertise_addr or self._config.advertise_addr:
-                    raise
-                # The manager then reports the address from which this node connects.
-                advertised = ""
-            identity, response = await join(
-                request.remote_address,
-                request.token,
-                availability=request.availability,
-                hostname=self.hostname,
-                advertise_address=advertised,
-            )
-            _, port = split_address(listen)
-            address = advertised or f"{response.observed_address}:{port}"
-            managers = response.manager_addresses
-            membership = advertise.new_membership(identity, address, managers, self._config, request, listen)
-            async with self._new_keystore(choice, identity, response.manager_lock) as keystore:
-                swarm = await self._enter(identity, membership, keystore)
-            # Saved by now: once the others count this manager's vote, they may need it for their majority,
-            # so neither a crash nor a user who gives up may end its part.
-            if swarm.manager is not None:
-                try:
-                    await swarm.join_as_manager()
-                except UnknownOutcome:
-                    raise
-                except SwarmletError:
-                    await swarm.leave_group()
-                    await self._abandon()
-                    raise
+                async with self._new_keystore(choice, identity, response.manager_lock) as keystore:
+                    swarm = await self._enter(identity, membership, keystore)
+                # Saved by now: once the others count this manager's vote, they may need it for their
+                # majority, so neither a crash nor a user who gives up may end its part.
+                if swarm.manager is not None:
+                    await self._join_as_manager(swarm)
+            finally:
+                if self.swarm is None:
+                    # In the background: the next join need not wait for managers that do not answer.
+                    self._changing.begin(joining.withdraw(identity, membership.managers))
             warnings = advertise.data_path_warnings(membership, self._config, response.feature_level)
             return pb.SwarmJoinResponse(
                 node_id=identity.node_id,
@@ -313,6 +291,16 @@ class Daemon:
                 former_note=response.former_note,
                 warnings=warnings,
             )
+
+    async def _join_as_manager(self, swarm: SwarmNode) -> None:
+        try:
+            await swarm.join_as_manager()
+        except UnknownOutcome:
+            raise
+        except SwarmletError:
+            # Its agent may have been given tasks meanwhile.
+            await run_to_completion(self._leave_swarm(swarm, force=True))
+            raise
 
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse:
         """Leaves the swarm; a manager only with `force`, as in Docker."""
@@ -325,9 +313,12 @@ class Daemon:
                 return await self._leave_locked(self._locked, request)
             if swarm is None:
                 raise Unavailable(NOT_PART_OF_A_SWARM)
-            warnings = await swarm.leave(force=request.force)
-            await self._abandon()
-            return pb.SwarmLeaveResponse(warnings=warnings)
+            return pb.SwarmLeaveResponse(warnings=await self._leave_swarm(swarm, force=request.force))
+
+    async def _leave_swarm(self, swarm: SwarmNode, *, force: bool) -> list[str]:
+        warnings = await swarm.leave(force=force)
+        await self._abandon()
+        return warnings
 
     async def open_dashboard(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse:
         """Returns a link that logs a user in to the dashboard."""

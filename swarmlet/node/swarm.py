@@ -420,7 +420,7 @@ class SwarmNode:
         try:
             await manager.start()
         except BaseException:
-            await manager.stop()
+            await run_to_completion(manager.stop())
             raise
         self.manager = manager
         self._spawn(self._run_manager(manager), "manager")

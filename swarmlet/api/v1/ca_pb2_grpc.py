@@ -45,6 +45,11 @@ class CertificatesStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateResponse.FromString,
                 _registered_method=True)
+        self.Withdraw = channel.unary_unary(
+                '/swarmlet.v1.Certificates/Withdraw',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.WithdrawRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.WithdrawResponse.FromString,
+                _registered_method=True)
 
 
 class CertificatesServicer:
@@ -64,6 +69,13 @@ class CertificatesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Withdraw(self, request, context):
+        """Removes the caller's entry, if its join has not finished. Only the leader answers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CertificatesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -76,6 +88,11 @@ def add_CertificatesServicer_to_server(servicer, server):
                     servicer.Renew,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateResponse.SerializeToString,
+            ),
+            'Withdraw': grpc.unary_unary_rpc_method_handler(
+                    servicer.Withdraw,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.WithdrawRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_ca__pb2.WithdrawResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -133,6 +150,33 @@ class Certificates:
             '/swarmlet.v1.Certificates/Renew',
             swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_ca__pb2.RenewCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Withdraw(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Certificates/Withdraw',
+            swarmlet_dot_api_dot_v1_dot_ca__pb2.WithdrawRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_ca__pb2.WithdrawResponse.FromString,
             options,
             channel_credentials,
             insecure,

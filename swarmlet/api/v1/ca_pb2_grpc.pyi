@@ -36,6 +36,8 @@ class CertificatesStub:
     Issue: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]
     """A manager that does not lead passes on what a joiner asked it."""
     Renew: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.RenewCertificateResponse]
+    Withdraw: _grpc.UnaryUnaryMultiCallable[_ca_pb2.WithdrawRequest, _ca_pb2.WithdrawResponse]
+    """Removes the caller's entry, if its join has not finished. Only the leader answers."""
 
 @_typing.type_check_only
 class CertificatesAsyncStub(CertificatesStub):
@@ -45,6 +47,8 @@ class CertificatesAsyncStub(CertificatesStub):
     Issue: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
     """A manager that does not lead passes on what a joiner asked it."""
     Renew: _aio.UnaryUnaryMultiCallable[_ca_pb2.RenewCertificateRequest, _ca_pb2.RenewCertificateResponse]  # type: ignore[assignment]
+    Withdraw: _aio.UnaryUnaryMultiCallable[_ca_pb2.WithdrawRequest, _ca_pb2.WithdrawResponse]  # type: ignore[assignment]
+    """Removes the caller's entry, if its join has not finished. Only the leader answers."""
 
 class CertificatesServicer(metaclass=_abc_1.ABCMeta):
     """Any node that has a certificate; on the mutual-TLS port."""
@@ -63,5 +67,13 @@ class CertificatesServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.RenewCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.RenewCertificateResponse, _abc.Awaitable[_ca_pb2.RenewCertificateResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def Withdraw(
+        self,
+        request: _ca_pb2.WithdrawRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.WithdrawResponse, _abc.Awaitable[_ca_pb2.WithdrawResponse]]:
+        """Removes the caller's entry, if its join has not finished. Only the leader answers."""
 
 def add_CertificatesServicer_to_server(servicer: CertificatesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -93,7 +93,7 @@ from swarmlet.transport.bootstrap import (
 from swarmlet.transport.dialer import Dialer, admit, admit_agent
 from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, channel, server_credentials
 from swarmlet.transport.tls import caller_host
-from swarmlet.util.task_set import TaskSet, cancel
+from swarmlet.util.task_set import TaskSet, cancel, run_to_completion
 
 FORWARD_SECONDS = 10.0
 JOIN_LEADER_SECONDS = 7.0
@@ -288,14 +288,15 @@ class Manager:
         ca_pb2_grpc.add_CertificatesServicer_to_server(
             _CertificatesServicer(self._certificates, self._calls_to_leader), server
         )
+        self._ports.push_async_callback(server.stop, grace=0.2)
         try:
             server.add_secure_port(join_address(host, port), server_credentials(self._identity))
-            await server.start()
+            # A server whose start was cancelled may keep its port, and cannot be stopped.
+            await run_to_completion(server.start())
         except RuntimeError as error:
             raise FailedPrecondition(
                 f"cannot listen on {join_address(host, port)}: {error}; choose another with --listen-addr"
             ) from error
-        self._ports.push_async_callback(server.stop, grace=0.2)
         bootstrap_server = BootstrapServer(
             self._identity,
             self.issue,
@@ -532,3 +533,10 @@ class _CertificatesServicer(ca_pb2_grpc.CertificatesServicer):
             if leader := self._to_leader(node.node_id):
                 return await leader.renew(request)
             return await self._authority.renew(node, request.csr_pem)
+
+    async def Withdraw(  # noqa: N802 - the service's name
+        self, request: pb.WithdrawRequest, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> pb.WithdrawResponse:
+        async with reporting_errors(context):
+            await self._authority.withdraw(peer_of(context))
+            return pb.WithdrawResponse()

@@ -9,11 +9,19 @@ import pytest
 from cryptography import x509
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument, NotLeader, PermissionDenied, Unauthenticated, Unavailable
+from swarmlet.api.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotLeader,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from swarmlet.api.features import VersionTooOld
 from swarmlet.ca.identity import new_key_and_csr, subject_of
 from swarmlet.ca.root import role_version_of
-from tests.builders import NOW, LocalProposer, make_store
+from swarmlet.transport.authorization import Peer
+from tests.builders import NOW, LocalProposer, a_node, make_store
 from tests.unit.control.fakes import drop
 from tests.unit.control.fixtures import ControlFixture, an_office
 
@@ -246,3 +254,67 @@ async def test_joins_of_one_key_at_the_same_time_make_one_node() -> None:
 
     assert len({response.node_id for response in responses}) == 1
     assert len(office.store.view.nodes) == 2
+
+
+def ids(office: ControlFixture) -> set[str]:
+    return {node.id for node in office.store.view.nodes} - {"one"}
+
+
+async def set_fields(office: ControlFixture, node_id: str, **fields: object) -> None:
+    def change(transaction):
+        with transaction.edit(transaction.get(pb.Node, node_id)) as changed:
+            changed.MergeFrom(pb.Node(**fields))
+
+    await office.store.update(change)
+
+
+SILENT = pb.NodeStatus(state=pb.NODE_STATE_DOWN, message="heartbeat failure")
+DESCRIBED = a_node("beta").description
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_replaced"),
+    [
+        ({}, True),
+        ({"status": SILENT}, True),
+        ({"status": SILENT, "description": DESCRIBED}, False),
+        ({"status": pb.NodeStatus(state=pb.NODE_STATE_DOWN, message="its engine does not answer")}, False),
+        ({"manager_status": pb.ManagerStatus(addr="10.0.0.2:2377")}, False),
+        ({"status": pb.NodeStatus(addr="10.0.0.9")}, False),
+        ({"description": pb.NodeDescription(hostname="gamma")}, False),
+    ],
+)
+async def test_a_join_replaces_only_entries_of_its_host_that_never_connected(fields, is_replaced):
+    office = await an_office()
+    earlier = await office.joined(pb.NODE_ROLE_MANAGER)
+    await set_fields(office, earlier, **fields)
+
+    later = await office.joined()
+
+    assert ids(office) == ({later} if is_replaced else {earlier, later})
+
+
+async def test_a_worker_may_withdraw_only_before_its_first_session():
+    office = await an_office()
+    member = await office.joined()
+    await set_fields(office, member, description=DESCRIBED)
+    joiner = await office.joined()
+
+    for _ in range(2):
+        await office.authority.withdraw(office.peer(joiner))
+    with pytest.raises(FailedPrecondition, match="has joined"):
+        await office.authority.withdraw(office.peer(member))
+
+    assert ids(office) == {member}
+
+
+async def test_a_manager_may_withdraw_only_without_a_vote():
+    office = await an_office()
+    joiner = await office.joined(pb.NODE_ROLE_MANAGER)
+    await set_fields(office, joiner, description=DESCRIBED)
+
+    await office.authority.withdraw(Peer(joiner, pb.NODE_ROLE_MANAGER, "c1"))
+    with pytest.raises(FailedPrecondition, match="has joined"):
+        await office.authority.withdraw(Peer("one", pb.NODE_ROLE_MANAGER, "c1"))
+
+    assert [node.id for node in office.store.view.nodes] == ["one"]

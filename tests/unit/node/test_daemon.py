@@ -9,14 +9,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
+import grpc
 import pytest
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.ca.identity import Identity
-from swarmlet.node import daemon
+from swarmlet.node import daemon, joining
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.node.manager.quorum_warnings import manager_leave_warning
@@ -26,6 +28,7 @@ from swarmlet.raft.node import RaftNode
 from swarmlet.runtime.process.runtime import ProcessRuntime
 from swarmlet.transport.local_socket import failure_beside
 from tests.builders import make_store
+from tests.freeport import free_port
 from tests.mockengine import mock_engine
 from tests.unit.ca.builders import Cluster
 from tests.unit.runtime.builders import make_task
@@ -278,6 +281,7 @@ async def test_a_manager_is_in_its_swarm_for_good_before_the_others_count_its_vo
     await node.join(pb.SwarmJoinRequest(remote_address="10.0.0.1:2377"))
 
     assert [membership and membership.node_id for membership in at_the_vote] == ["n1"]
+    joining.withdraw.assert_not_called()
     await node.stop()
 
 
@@ -316,21 +320,55 @@ async def test_a_join_that_is_cancelled_twice_still_stops_what_it_has_started(tm
         "SwarmNode",
         type("Node", (), {"__init__": lambda *_, **__: None, "start": start, "stop": stop}),
     )
-    joining = asyncio.create_task(node.join(pb.SwarmJoinRequest(remote_address="10.0.0.1:2377")))
+    attempt = asyncio.create_task(node.join(pb.SwarmJoinRequest(remote_address="10.0.0.1:2377")))
     for reached in (starting, stopping):
         await reached.wait()
-        joining.cancel()
+        attempt.cancel()
     may_stop.set()
 
-    await asyncio.wait([joining])
-    assert (joining.cancelled(), stopped.is_set(), node._state.membership()) == (True, True, None)
+    await asyncio.wait([attempt])
+    assert (attempt.cancelled(), stopped.is_set(), node._state.membership()) == (True, True, None)
     await node.stop()
 
 
-def test_a_manager_that_still_waits_to_be_accepted_may_leave_without_harm() -> None:
-    joining = cast(RaftNode, SimpleNamespace(members=[]))
+@pytest.mark.parametrize("turns", range(6))
+async def test_a_manager_that_is_given_up_while_it_opens_its_port_frees_it(tmp_path, monkeypatch, turns):
+    address = f"127.0.0.1:{free_port()}"
+    config = DaemonConfig(
+        state_dir=tmp_path / "state", socket=tmp_path / "socket", listen_addr=address, runtime="process"
+    )
+    node = daemon.Daemon(config, rng=random.Random(1))
+    request = pb.SwarmInitRequest(advertise_addr=address)
+    make_server, servers = grpc.aio.server, []
 
-    warning = manager_leave_warning(joining, str)
+    def cancel_after(turns):
+        if turns:
+            asyncio.get_running_loop().call_soon(cancel_after, turns - 1)
+        else:
+            first.cancel()
+
+    def server(**options):
+        # Kept, since the garbage collector might free the port by chance.
+        servers.append(made := make_server(**options))
+        if len(servers) == 1:
+            cancel_after(turns)
+        return made
+
+    monkeypatch.setattr(grpc.aio, "server", server)
+    first = asyncio.create_task(node.init(request))
+    await asyncio.wait([first])
+
+    try:
+        assert first.cancelled()
+        assert (await node.init(request)).node_id
+    finally:
+        await node.stop()
+
+
+def test_a_manager_that_still_waits_to_be_accepted_may_leave_without_harm() -> None:
+    waiting = cast(RaftNode, SimpleNamespace(members=[]))
+
+    warning = manager_leave_warning(waiting, str)
 
     assert "not accepted it yet" in warning
     assert "quorum" not in warning
@@ -360,13 +398,14 @@ def a_node_that_joins(
             membership=membership,
             manager=object(),
             join_as_manager=join_as_manager,
-            leave_group=done,
+            leave=AsyncMock(),
             stop=done,
         )
         node.swarm = cast(SwarmNode, entered)
         return node.swarm
 
-    monkeypatch.setattr(daemon, "join", certified)
+    monkeypatch.setattr(joining, "join", certified)
+    monkeypatch.setattr(joining, "withdraw", AsyncMock())
     monkeypatch.setattr(daemon, "decide", decide)
     monkeypatch.setattr(node, "_enter", enter)
     return node
