@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 
 import pytest
 
@@ -85,6 +86,30 @@ def test_a_new_manager_enters_the_context_and_a_second_run_changes_nothing(clien
     assert "is a manager of the swarm" in client.swarmlet(add)
     assert (client.sh("node2", STATE), client.swarmlet(versions)) == before
     assert "Nothing to upgrade" in client.swarmlet("node upgrade")
+
+
+def test_add_finishes_after_a_join_that_did_not(client):
+    add = f"node add --role manager {SHARED_KERNEL} {host(client, 2)}"
+    client.swarmlet("node demote node2")
+    client.swarmlet(f"-H ssh://{host(client, 2)} swarm leave")
+    client.swarmlet("node rm --force node2")
+    # Its first entry is what a daemon leaves that dies with its certificate.
+    token = client.swarmlet("swarm join-token -q manager")
+    join = f"join('{client.machines.address('node1')}:2377', input(), hostname='node2')"
+    program = f"import asyncio; from swarmlet.transport.bootstrap import join; asyncio.run({join})"
+    client.sh("node2", f'/opt/swarmlet/current/bin/python -c "{program}"', stdin=token.encode())
+    entries = "node ls -q --filter name=node2"
+    (dead,) = client.swarmlet(entries).split()
+
+    with client.start(add) as interrupted:
+        while interrupted.poll() is None and client.swarmlet(entries).split() == [dead]:
+            pass
+        interrupted.send_signal(signal.SIGINT)
+        assert "is not Down" not in interrupted.stdout.read()
+    client.swarmlet(add)
+
+    listed = client.swarmlet("node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'")
+    assert listed == "node1 Ready Leader\nnode2 Ready Reachable\n"
 
 
 def test_commands_for_a_hosts_own_files_run_on_the_host_that_is_named(client):

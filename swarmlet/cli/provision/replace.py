@@ -20,6 +20,7 @@ from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
 from swarmlet.rules.backups.layout import TEMPORARY_SUFFIXES
 from swarmlet.rules.departure import is_silent
+from swarmlet.rules.joins import is_unfinished_join
 from swarmlet.rules.volumes import describe_volumes, is_path, volume_argument
 
 _REPLACED_LABEL = "swarmlet.replaced"
@@ -37,7 +38,7 @@ def find_former(client: Client, host: Host) -> list[pb.Node]:
         if host.membership is None:
             _wait_until_down(client, host)
         own_id = host.membership.node_id if host.membership else ""
-        others = [node for node in client.find(pb.Node) if node.id != own_id]
+        others = [node for node in _joined_nodes(client) if node.id != own_id]
         namesakes = [node for node in others if node.description.hostname == host.hostname]
         former = {node.id: node for node in others if node.status.addr in host.addresses and _is_down(node)}
         if not all(map(_is_down, namesakes)):
@@ -106,11 +107,16 @@ def remove(client: Client, node: pb.Node, successor: pb.Node) -> None:
         client.remove(pb.Node, node.id)
 
 
+def _joined_nodes(client: Client) -> list[pb.Node]:
+    """Leaves out the entries of unfinished joins: the leader removes those when their host joins."""
+    return [node for node in client.find(pb.Node) if not is_unfinished_join(node)]
+
+
 def _wait_until_down(client: Client, host: Host) -> None:
     """Waits for nodes at the address of a host that is in no swarm: they have only just been lost."""
 
     def still_up() -> list[pb.Node]:
-        return [n for n in client.find(pb.Node) if n.status.addr in host.addresses and not _is_down(n)]
+        return [n for n in _joined_nodes(client) if n.status.addr in host.addresses and not _is_down(n)]
 
     if nodes := still_up():
         host.say(f"waiting until {_described(nodes[0])} is Down")

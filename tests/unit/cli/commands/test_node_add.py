@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.cli.commands.network import diagnose
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.provision import replace
+from swarmlet.control.bootstrap import new_node
 from swarmlet.rules.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
 from tests.unit.cli.provisioning import WORKER, Interrupted, Server
@@ -53,6 +54,25 @@ def test_a_replacement_by_name_or_address_finishes_after_any_interruption(
     assert servers.nodes() == [*REPLACED[:2], f"{name} {address} votes"]
     assert labels_at(servers, address) == {"disk": "ssd", "swarmlet.ssh": f"root@{address}"}
     assert servers.context() == ["10.0.0.1", "10.0.0.2", address]
+
+
+@pytest.mark.parametrize("state", [pb.NODE_STATE_UNKNOWN, pb.NODE_STATE_DOWN])
+def test_the_entry_of_an_unfinished_join_is_neither_awaited_nor_taken_for_the_former_node(
+    servers, lost, monkeypatch, state
+):
+    monkeypatch.setattr(replace, "_DOWN_TIMEOUT_SECONDS", 0.0)
+    entry = new_node(
+        "unfinished", WORKER, availability=pb.NODE_AVAILABILITY_PAUSE, hostname="node3", address="10.0.0.3"
+    )
+    entry.status.state = state
+    entry.status.message = "heartbeat failure" if state == pb.NODE_STATE_DOWN else ""
+    servers.create(entry)
+    servers.by_address["10.0.0.3"] = Server("node3")
+
+    result = servers.run("node add root@10.0.0.3")
+
+    assert result.exit_code == 0 and "unfinished" not in result.output and "named node3" not in result.output
+    assert labels_at(servers, "10.0.0.3")["disk"] == "ssd"
 
 
 def test_a_given_role_wins_over_that_of_the_former_node(servers, lost):
