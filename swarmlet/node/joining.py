@@ -62,10 +62,6 @@ async def withdraw(identity: Identity, managers: Sequence[str]) -> None:
                 await stub.Withdraw(pb.WithdrawRequest(), timeout=WITHDRAW_TIMEOUT_SECONDS)
             return
         except grpc.aio.AioRpcError as error:
-            # The removal ends all calls of the node, perhaps also this one.
-            if error.code() == grpc.StatusCode.PERMISSION_DENIED:
-                return
             errors[address] = error.details()
-    log.warning(
-        "the swarm may keep the entry of a join that has failed", node=identity.node_id, errors=errors
-    )
+    # No warning: the removal ends all calls of the node, perhaps also the one that asked for it.
+    log.info("the swarm may keep the entry of a join that has failed", node=identity.node_id, errors=errors)

@@ -2,11 +2,13 @@
 
 import asyncio
 import signal
+import socket
 import subprocess
 import sys
 
 import pytest
 
+from swarmlet.lab import layout
 from swarmlet.transport import bootstrap
 from tests.e2e.conftest import SLEEPER
 from tests.e2e.test_autolock import sleepers
@@ -84,3 +86,15 @@ def test_a_manager_that_the_leader_cannot_reach_takes_its_entry_and_its_tasks_ba
     assert len(sleepers(daemons)) == 1
     joiner.swarmlet(*join)
     check_nothing_is_in_the_way(leader)
+
+
+def test_a_manager_whose_port_is_taken_takes_its_entry_back(daemons, leader):
+    joiner = daemons.ready("manager2")
+    address = daemons.nodes["manager1"].cluster_address
+    join = ("swarm", "join", "--token", token_of(leader, "manager"), address)
+
+    with socket.create_server((daemons.nodes["manager2"].address, layout.CLUSTER_PORT)):
+        assert "cannot listen on" in joiner.swarmlet(*join, fails=True)
+
+    leader.until(lambda: nodes(leader) == ["manager1 Ready"], "no entry of the joiner")
+    joiner.swarmlet(*join)
