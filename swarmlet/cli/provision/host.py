@@ -11,7 +11,7 @@ import tarfile
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import resources
 from typing import NamedTuple
 
@@ -261,6 +261,12 @@ class Host:
         """Installs the tested versions of the dependencies; if no index has them, this computer's."""
         tags = prepared["tags"].split()
         tested = wheels.tested_versions(prepared["python_version"], prepared["machine"])
+        if len(wheels.copyable(tested, tags)) == len(tested):
+            # If this computer's files cannot be read, the host's index may still have the packages.
+            with suppress(OSError):
+                self._send(tested, tags)
+                self._run("extract", _release().name, _release().wheel.name)
+                return
         if not (failures := self._try_versions(tested, tags)):
             return
         own = wheels.installed_versions()
@@ -287,9 +293,7 @@ class Host:
         for is_sent in (has_all, not has_all):
             try:
                 if is_sent:
-                    with _LOCK:
-                        collected = _dependencies(tuple(versions.items()), tuple(tags))
-                    self._upload(collected)
+                    self._send(versions, tags)
                 self._run("unpack", _release().name, _release().wheel.name, *["--no-index"] * is_sent)
                 return []
             except session.SshFailed:
@@ -297,6 +301,11 @@ class Host:
             except (CliError, SwarmletError, OSError) as error:
                 failures.append(f"With the packages on {'this computer' if is_sent else 'the host'}: {error}")
         return failures
+
+    def _send(self, versions: Mapping[str, str], tags: Sequence[str]) -> None:
+        with _LOCK:
+            collected = _dependencies(tuple(versions.items()), tuple(tags))
+        self._upload(collected)
 
     def _upload(self, files: Iterable[tuple[str, bytes]]) -> None:
         archive = io.BytesIO()

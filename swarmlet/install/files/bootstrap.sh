@@ -47,7 +47,31 @@ python() {
 make_environment() {
   interpreter=$(python 'import ensurepip, venv')
   [ -n "$interpreter" ] || fail "there is no Python 3.11 or newer with venv: install one"
-  quietly "$(readlink -f "$(command -v "$interpreter")")" -m venv "$1"
+  real=$(readlink -f "$(command -v "$interpreter")")
+  quietly "$real" -m venv --without-pip "$1"
+  unpack_pip "$1" 2>/dev/null || quietly "$real" -m venv "$1"
+}
+
+# DIRECTORY: gives that environment the packages that venv would. venv takes seconds to compile all of them.
+unpack_pip() {
+  "$1/bin/python" -I - <<'END' || return
+import ensurepip, pathlib, shutil, sys, sysconfig, zipfile
+
+site = pathlib.Path(sysconfig.get_path("purelib"))
+folder = sysconfig.get_config_var("WHEEL_PKG_DIR") or pathlib.Path(ensurepip.__file__).with_name("_bundled")
+for name in ("pip", "setuptools") if sys.version_info < (3, 12) else ("pip",):
+    (wheel,) = pathlib.Path(folder).glob(f"{name}-*.whl")
+    for earlier in (*site.glob(name), *site.glob(f"{name}-*.dist-info")):
+        shutil.rmtree(earlier)
+    zipfile.ZipFile(wheel).extractall(site)
+END
+  write_program "$1" pip 'import runpy; runpy.run_module("pip", run_name="__main__")'
+}
+
+# DIRECTORY NAME CODE
+write_program() {
+  printf '#!%s/bin/python\n%s\n' "$1" "$3" >"$1/bin/$2"
+  chmod +x "$1/bin/$2"
 }
 
 # PROGRAM: whether it starts. It does not once the Python that it was installed for is gone.
@@ -111,11 +135,22 @@ packages() {
   # A new host has no lists of packages, and an old one's name files that are gone.
   errors=$(quietly "$@" 2>&1) && return
   if ! echo "$errors" | grep -q 'Could not get lock'; then
-    errors=$({ quietly apt-get update && quietly "$@"; } 2>&1) && return
+    errors=$({ update_lists && quietly "$@"; } 2>&1) && return
   fi
   held=$(echo "$errors" | sed -n 's/.*Could not get lock //p' | head -n 1)
   [ -n "$held" ] || fail "$errors"
   report locked "$held"
+}
+
+# apt only warns when it reaches no source, and would then blame the package that it cannot find.
+update_lists() {
+  said=$(apt-get update 2>&1) || {
+    echo "$said" | tail -n 6 >&2
+    return 1
+  }
+  unreached=$(echo "$said" | sed -n 's/^W: Failed to fetch //p' | head -n 1)
+  [ -z "$unreached" ] ||
+    echo "apt cannot reach a source of packages; the host needs access to the internet, or a proxy: $unreached" >&2
 }
 
 start_engine() {
@@ -143,7 +178,9 @@ prepare() {
   rm -rf "$release"
   make_environment "$release"
   mkdir "$release/wheels"
-  tags=$("$release/bin/python" -m pip debug --verbose 2>/dev/null | sed -n '/^Compatible tags/,$s/^  //p')
+  # pip promises no such module, but takes a second to start.
+  tags=$("$release/bin/python" -c 'from pip._vendor.packaging import tags; print(*tags.sys_tags())' 2>/dev/null) ||
+    tags=$("$release/bin/python" -m pip debug --verbose 2>/dev/null | sed -n '/^Compatible tags/,$s/^  //p')
   report tags "$(echo "$tags" | tr '\n' ' ')"
   report python_version "$("$interpreter" -c 'import platform; print(platform.python_version())')"
   report machine "$(uname -m)"
@@ -156,6 +193,26 @@ unpack() {
   shift 2
   pip_install --constraint "$release/wheels/constraints.txt" --find-links "$release/wheels" "$@" \
     "$release/wheels/$wheel"
+  finish_release
+}
+
+# RELEASE WHEEL: the same, if all other wheels are copies of what pip has installed on the caller's computer, in
+# the tested versions. Nothing is left to resolve then, and pip would take five times as long.
+extract() {
+  lock
+  release=$base/releases/$1 wheel=$2
+  quietly "$release/bin/python" -I - "$release"/wheels/*.whl <<'END'
+import sys, sysconfig, zipfile
+
+for wheel in sys.argv[1:]:
+    zipfile.ZipFile(wheel).extractall(sysconfig.get_path("purelib"))
+END
+  write_program "$release" swarmlet 'from swarmlet.__main__ import main; main()'
+  compile_code
+  finish_release
+}
+
+finish_release() {
   # For `repair`: Swarmlet's own wheel, and the tested versions for every Python.
   mkdir -p "$release/source"
   cp "$release/wheels/$wheel" "$release/source/"
@@ -166,7 +223,16 @@ unpack() {
 
 pip_install() {
   quietly "$release/bin/python" -m pip install --quiet --disable-pip-version-check --no-cache-dir \
-    --only-binary=grpcio,cryptography --retries 2 "$@"
+    --only-binary=grpcio,cryptography --retries 2 --no-compile "$@"
+  compile_code
+}
+
+# pip would compile every file, though most are never imported. The daemon compiles the libraries that it starts
+# with. This is for what it loads later, and for the commands of users who may not write here.
+compile_code() {
+  for each in "$release"/lib/python*/site-packages; do
+    "$release/bin/python" -m compileall -q "$each/swarmlet" "$each/aiohttp" "$each/yaml" >/dev/null || true
+  done
 }
 
 mark_complete() {

@@ -1,0 +1,64 @@
+"""Steps of bootstrap.sh, with a folder in place of the host's directories."""
+
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from swarmlet import install
+
+WHEEL = {
+    "swarmlet/__init__.py": "",
+    "swarmlet/__main__.py": "def main(): print('it runs')",
+    "swarmlet/unused.py": "",
+    "swarmlet/install/files/requirements.txt": "",
+    "swarmlet-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: swarmlet\nVersion: 1\n",
+    "swarmlet-1.dist-info/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    "swarmlet-1.dist-info/entry_points.txt": "[console_scripts]\nswarmlet = swarmlet.__main__:main\n",
+    "swarmlet-1.dist-info/RECORD": "",
+}
+# As Debian's says it.
+APT_WITHOUT_INTERNET = """#!/bin/sh
+[ $1 = update ] || { echo "E: Unable to locate package docker.io" >&2; exit 100; }
+echo "W: Failed to fetch http://debian.invalid/InRelease  Temporary failure resolving 'debian.invalid'" >&2
+"""
+
+
+@pytest.fixture
+def step(tmp_path):
+    script = (Path(install.__file__).parent / "files/bootstrap.sh").read_text()
+    for old, new in (("base=/opt/swarmlet", f"base={tmp_path}"), ("PATH=", f"PATH={tmp_path}:")):
+        assert old in script
+        script = script.replace(old, new)
+    return lambda *words: subprocess.run(
+        ["sh", "-s", *words], input=script, capture_output=True, text=True, env={}, check=False
+    )
+
+
+@pytest.mark.parametrize("words", [["extract"], ["unpack", "--no-index"]], ids=lambda words: words[0])
+def test_a_release_starts_is_compiled_and_has_pip(step, tmp_path, words):
+    release, name = tmp_path / "releases/1", "swarmlet-1-py3-none-any.whl"
+    assert " py3-none-any" in step("prepare", "1").stdout
+    (release / "wheels/constraints.txt").touch()
+    with zipfile.ZipFile(release / "wheels" / name, "w") as wheel:
+        for path, text in WHEEL.items():
+            wheel.writestr(path, text)
+
+    done = step(words[0], "1", name, *words[1:])
+
+    assert done.returncode == 0, done.stderr
+    assert subprocess.check_output([release / "bin/swarmlet"]) == b"it runs\n"
+    assert list(release.glob("lib/*/site-packages/swarmlet/__pycache__/unused.*.pyc"))
+    assert subprocess.check_output([release / "bin/pip", "freeze"]).startswith(b"swarmlet")
+    assert (release / "source" / name).exists() and "complete=yes" in step("prepare", "1").stdout
+
+
+def test_a_host_without_internet_is_told_that_first(step, tmp_path):
+    (tmp_path / "apt-get").write_text(APT_WITHOUT_INTERNET)
+    (tmp_path / "apt-get").chmod(0o755)
+
+    done = step("packages", "docker.io")
+
+    assert done.returncode == 1
+    assert "access to the internet, or a proxy: http://debian.invalid" in done.stderr.splitlines()[0]
