@@ -18,10 +18,11 @@ ROOT = Path(__file__).parents[2]
 PROGRAMS = ("vagrant", "libvirtd", "virsh", "dnsmasq", "qemu-system-x86_64", "qemu-img", "busybox", "curl")
 
 # Vagrant merges the user's own Vagrantfile into the project's.
-_EMULATION = """
+_EMULATION = f"""
 Vagrant.configure("2") do |config|
   config.vm.boot_timeout = 1800
   config.ssh.connect_timeout = 120
+  config.vm.provision "shell", path: "{Path(__file__).with_name("emulation.sh")}"
   config.vm.provider "libvirt" do |machine|
     machine.driver = "qemu"
     machine.cpu_mode = "custom"

@@ -6,27 +6,30 @@ registry, so its images are a small web server under names that no registry has.
 
 from __future__ import annotations
 
+import functools
 import re
 import subprocess
 from collections.abc import Iterator
 
 import pytest
 
-from tests.deploy.playbook_swarm import until, why_not
+from tests.deploy import playbook_swarm
 from tests.engine.engine import root_file_system
 from tests.vagrant.host import PROGRAMS, ROOT, Host, libvirt_host
 
 NODES = ("node1", "node2", "node3")
 PAGE = (ROOT / "vagrant/README.md").read_text()
-TIMEOUT_SECONDS = 900.0
 SERVER = "echo hello >/tmp/index.html; trap exit TERM; busybox httpd -f -p 80 -h /tmp & wait"
+
+# Each look starts Vagrant here and Python there, and takes processor time from the machines.
+until = functools.partial(playbook_swarm.until, timeout=900.0, pause=15.0)
 
 pytestmark = [pytest.mark.vagrant, pytest.mark.root, pytest.mark.timeout(10800)]
 
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[Host]:
-    if reason := why_not(*PROGRAMS):
+    if reason := playbook_swarm.why_not(*PROGRAMS):
         pytest.skip(reason)
     with libvirt_host() as here:
         yield here
@@ -37,6 +40,8 @@ def on_page(start: str) -> str:
     found = re.search(rf"(?m)(?:^|`)({re.escape(start)}[^`#\n]*)", PAGE)
     assert found, f"the page has no `{start}`"
     command = found[1].strip().replace("nginx:", "lab.invalid/nginx:")
+    # A health check takes an emulated processor seconds.
+    command = command.replace("--health-interval 5s", "--health-interval 30s")
     return re.sub(r"service (create|update)", r"\g<0> --no-resolve-image", command)
 
 
@@ -63,7 +68,7 @@ def until_shown(host: Host, command: str, desired: list[str]) -> None:
         output = host.run("vagrant", "ssh", "node1", "--no-tty", "-c", f"sudo {command}").stdout
         return sorted(re.findall(r"(?m)^node\d.*", output)) == desired
 
-    until(shown, f"{command} shows {desired}", timeout=TIMEOUT_SECONDS)
+    until(shown, f"{command} shows {desired}")
 
 
 def until_nodes(host: Host, *states: str) -> None:
@@ -78,18 +83,16 @@ def replicas(host: Host, column: str) -> list[str]:
 
 def until_answers(host: Host, node: str) -> None:
     url = f"http://192.168.56.1{node[-1]}:8080/"
-    until(lambda: host.run("curl", "-s", "-m", "20", url).stdout == "hello\n", url, timeout=TIMEOUT_SECONDS)
+    until(lambda: host.run("curl", "-s", "-m", "20", url).stdout == "hello\n", url)
 
 
 def test_vagrant_up_makes_the_box_and_a_swarm(host: Host) -> None:
     done = host.run("sh", "-c", on_page("vagrant up"))
 
     assert done.stdout.count("Making the box") == 1
-    is_late = "no answer in time" in done.stdout
-    assert is_late or "A swarm of three managers runs" in done.stdout, done.stdout[-4000:]
-    # An emulated machine that starts a program may not answer for many seconds.
-    on(host, "node1", "swarmlet swarm update --dispatcher-heartbeat 20s --election-timeout 10s")
-    if is_late:
+    # The page's advice for slow machines.
+    if "A swarm of three managers runs" not in done.stdout:
+        assert "Say why it could not join" in done.stdout and "fatal:" in done.stdout, done.stdout[-4000:]
         listed = on(host, "node1", "swarmlet node ls --format '{{.Status}} {{.ID}}'")
         for node_id in re.findall(r"(?m)^(?:Unknown|Down) (\w+)", listed):
             on(host, "node1", f"swarmlet node rm {node_id}")
@@ -115,7 +118,7 @@ def test_the_replica_of_a_machine_without_power_is_replaced(host: Host) -> None:
     power_off(host, "node3")
 
     until_nodes(host, "Ready", "Ready", "Down")
-    until(lambda: replicas(host, "CurrentState") == ["Running"] * 3, "three run", timeout=TIMEOUT_SECONDS)
+    until(lambda: replicas(host, "CurrentState") == ["Running"] * 3, "three run")
     assert "node3" not in replicas(host, "Node")
     until_answers(host, "node1")
 
@@ -144,7 +147,7 @@ def test_the_machine_comes_back_and_gets_a_replica(host: Host) -> None:
     until_nodes(host, "Ready", "Ready", "Ready")
     assert "node3" not in replicas(host, "Node")
     on(host, "node1", on_page("swarmlet service rebalance"))
-    until(lambda: replicas(host, "Node") == list(NODES), "one replica each", timeout=TIMEOUT_SECONDS)
+    until(lambda: replicas(host, "Node") == list(NODES), "one replica each")
     until_answers(host, "node3")
 
 
@@ -152,9 +155,12 @@ def test_the_last_machine_answers_but_changes_nothing(host: Host) -> None:
     power_off(host, "node2")
     power_off(host, "node3")
 
-    refusal = on(host, "node1", "swarmlet service scale web=4", fails=True)
+    def names_both() -> bool:
+        """Until the last manager has given the others up, a command only runs out of time."""
+        refusal = on(host, "node1", "swarmlet service scale web=4", fails=True)
+        return "node2" in refusal and "node3" in refusal
 
-    assert "node2" in refusal and "node3" in refusal
+    until(names_both, "a refusal that names the missing managers")
     until_answers(host, "node1")
 
 
