@@ -7,7 +7,8 @@ or a power failure. Nothing here is imported by the product itself.
     layout        what a lab is made of, on disk, before anything runs
     locks         a lock for commands that run at the same time
     processes     finding, stopping and killing what belongs to a node, by its marker
-    containers    the same for what a node runs on a Docker Engine
+    pidfiles      finding the processes of virtual machines, also on a Mac
+    containers    finding, pausing and killing what a node runs on a Docker Engine
     partitions    cutting a node off the network
     hosts         namespaces as hosts, each with its engine, and the switch between them
     hostinit      the first process of such a host
@@ -20,6 +21,7 @@ or a power failure. Nothing here is imported by the product itself.
     client        talking to a node over its local socket
     view          the state of the nodes, for every kind of lab
     cluster       the lab as a whole: up, start, kill, down
+    power         stopping and starting a whole lab
     vms           the lab of virtual machines
     loadgen       a constant stream of HTTP requests that counts what fails
     example, web  the web service that the lab suggests and shows

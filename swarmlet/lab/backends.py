@@ -20,6 +20,7 @@ from swarmlet.lab import containers, engines, hosts, images, partitions, process
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.hostinit import Service
 from swarmlet.lab.layout import Layout, NodeLayout
+from swarmlet.lab.locks import locked
 from swarmlet.runtime.engine_address import engine_url
 
 _CUT_FILE = "cut"
@@ -62,6 +63,11 @@ class SharedMachine:
         if self._has_containers(node):
             containers.kill(node.node_id)
 
+    def stop_containers(self, node: NodeLayout) -> None:
+        """Stops the node's containers in order, unless its own engine does that when it stops."""
+        if self._has_containers(node):
+            containers.stop(node.node_id)
+
     def pause(self, node: NodeLayout) -> None:
         processes.stop_all(lambda: self.pids(node))
         if self._has_containers(node):
@@ -102,7 +108,12 @@ class SeparateHosts:
         self._layout = layout
 
     def prepare(self) -> None:
-        if not self._switches():
+        # After `lab stop` or a reboot, several nodes may start at once.
+        with locked(self._layout.directory):
+            if self._switches() or any(map(self._first, self._layout.nodes)):
+                return
+            # The kernel is slow to remove the link of a switch that was killed.
+            hosts.remove_link(machine_link(self._layout.id))
             environment = {**os.environ, layouts.LAB_VARIABLE: str(self._layout.directory)}
             environment[layouts.NODE_VARIABLE] = str(self._layout.directory / layouts.SWITCH)
             hosts.start_switch(
@@ -168,6 +179,9 @@ class SeparateHosts:
         processes.kill_all(lambda: processes.marked(node.marker))
         processes.remove_groups(self._host(node).group)
 
+    def stop_containers(self, node: NodeLayout) -> None:
+        pass
+
     def pause(self, node: NodeLayout) -> None:
         processes.stop_all(lambda: self.pids(node))
 
@@ -222,7 +236,8 @@ class SeparateHosts:
         for pid in self._switches():
             return pid
         raise FailedPrecondition(
-            "the lab's switch is gone, and its hosts cannot reach each other; create the lab again"
+            "the lab's switch is gone, and its hosts cannot reach each other; "
+            "run `swarmlet lab stop`, and then `swarmlet lab start`"
         )
 
 

@@ -10,7 +10,9 @@ import asyncio
 import json
 import os
 import shlex
+import signal
 import subprocess
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -19,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.util.plurals import counted
 
 if TYPE_CHECKING:
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     AnyLab = Lab | VmLab
 
 READY_TIMEOUT_SECONDS = 10.0
+_MEMORY_MIB_MIN = 512
+_STOPPED = "the lab is stopped; `swarmlet lab start` starts it with its services and data"
 
 
 @click.group()
@@ -55,17 +59,49 @@ def _vm_options(command: Callable[..., Any]) -> Callable[..., Any]:
         metavar="FILE|URL",
         help="With --vms: the cloud image that they boot, as qcow2  [default: Debian 13's]",
     )
-    return vms(image(command))
+    memory = click.option(
+        "--memory",
+        "memory_mib",
+        callback=_parse_memory,
+        metavar="SIZE",
+        help="With --vms: the memory of each machine, such as 768m or 2g  [default: 1g]",
+    )
+    return vms(image(memory(command)))
+
+
+def _parse_memory(_ctx: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    from swarmlet.util.quantities import parse_bytes
+
+    if text is None:
+        return None
+    try:
+        mebibytes = parse_bytes(text) >> 20
+    except ValueError as error:
+        raise click.BadParameter(f"{error}; give one such as 768m or 2g") from error
+    if mebibytes < _MEMORY_MIB_MIN:
+        raise click.BadParameter(f"a machine needs at least {_MEMORY_MIB_MIN}m")
+    return mebibytes
 
 
 def _check_vm_options(ctx: click.Context) -> None:
     given = ctx.params
-    if given["image"] and not given["vms"]:
-        raise click.UsageError("--image applies only to virtual machines: add --vms", ctx)
+    for name, flag in (("image", "--image"), ("memory_mib", "--memory")):
+        if given[name] and not given["vms"]:
+            raise click.UsageError(f"{flag} applies only to virtual machines: add --vms", ctx)
+    if not given["vms"] and sys.platform != "linux":
+        raise FailedPrecondition(
+            f"nodes need Linux; `swarmlet lab {ctx.info_name} --vms` runs them on virtual machines"
+        )
     if given["vms"] and given.get("hosts"):
         raise click.UsageError("--vms and --hosts are two kinds of lab: choose one", ctx)
     if given["vms"] and given["runtime"] == "process":
         raise click.UsageError("virtual machines run containers: leave out --runtime process", ctx)
+
+
+def _interrupt_at_sigterm(ctx: click.Context) -> None:
+    """Has SIGTERM do what Ctrl-C does, until the command ends."""
+    former = signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    ctx.call_on_close(lambda: signal.signal(signal.SIGTERM, former))
 
 
 @lab.command()
@@ -102,12 +138,14 @@ def up(
     root: Path | None,
     vms: bool,
     image: str,
+    memory_mib: int | None,
     directory: Path | None,
 ) -> None:
     """Make a cluster and wait until it is ready."""
     from swarmlet.lab import cluster
 
     _check_vm_options(ctx)
+    _interrupt_at_sigterm(ctx)
     if not hosts:
         if ctx.get_parameter_source("root") is click.core.ParameterSource.COMMANDLINE:
             raise click.UsageError("--root applies only to hosts: add --hosts", ctx)
@@ -119,7 +157,9 @@ def up(
         from swarmlet.lab.vms import create
 
         say = partial(click.echo, err=True)
-        made = create.up(place, managers=managers, workers=workers, image=image, say=say)
+        made = create.up(
+            place, managers=managers, workers=workers, image=image, memory_mib=memory_mib, say=say
+        )
     else:
         made = asyncio.run(
             cluster.up(place, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root)
@@ -130,7 +170,7 @@ def up(
 @lab.command()
 @_directory
 def down(directory: Path | None) -> None:
-    """End the cluster and remove every trace of it."""
+    """Remove the cluster, with its services and data."""
     from swarmlet.lab import cluster
 
     cluster.down(_place(directory))
@@ -140,15 +180,17 @@ def down(directory: Path | None) -> None:
 @click.option("--docker", is_flag=True, help="Configure `docker` and other clients of its API instead")
 @_directory
 def env(docker: bool, directory: Path | None) -> None:
-    """Print the shell lines that point `swarmlet` at a live manager, and at this lab."""
+    """Print the shell lines that point `swarmlet` at a manager that has a leader, and at this lab."""
     made = _load(directory)
-    live = made.live_managers()
-    if not live:
-        raise click.ClickException("no manager of the lab is alive; `swarmlet lab start manager1` starts one")
+    manager = asyncio.run(made.best_manager())
+    if manager is None:
+        raise click.ClickException(
+            _STOPPED if made.is_stopped() else "no manager of the lab runs; `swarmlet lab start` starts them"
+        )
     if docker:
-        click.echo(f"export DOCKER_HOST=unix://{shlex.quote(str(live[0].docker_socket))}")
+        click.echo(f"export DOCKER_HOST=unix://{shlex.quote(str(manager.docker_socket))}")
         return
-    click.echo(f"export SWARMLET_HOST={shlex.quote(live[0].host)}")
+    click.echo(f"export SWARMLET_HOST={shlex.quote(manager.host)}")
     place = str(made.layout.directory)
     if directory is not None and os.environ.get("SWARMLET_LAB_DIR") != place:
         # So that the `lab` commands that follow mean this one too.
@@ -171,18 +213,20 @@ def status(form: str, directory: Path | None) -> None:
 
     made = _load(directory)
     nodes = asyncio.run(made.statuses())
-    # After a reboot of this computer, the last report is still there.
-    forwarded = ports.load(made.layout) if any(node.state != "killed" for node in nodes) else []
+    is_stopped = all(node.state == "killed" for node in nodes)
+    # The last report of a stopped lab is still there.
+    forwarded = [] if is_stopped else ports.load(made.layout)
     if form == "json":
         listed = {"ports": [vars(port) for port in forwarded]} if made.layout.vms else {}
         click.echo(json.dumps({"nodes": [vars(node) for node in nodes], **listed}))
         return
     rows = [("NAME", "ROLE", "STATE", "ADDRESS", "HOST")]
-    rows += [
-        (node.name, node.role + (" (leader)" if node.leader else ""), node.state, node.address, node.host)
-        for node in nodes
-    ]
+    for node in nodes:
+        role = node.role + (" (leader)" if node.leader else "")
+        rows.append((node.name, role, "stopped" if is_stopped else node.state, node.address, node.host))
     _print_table(rows)
+    if is_stopped:
+        click.echo(f"\n{_STOPPED.capitalize()}.", err=True)
     if forwarded:
         click.echo()
         _print_table(
@@ -211,12 +255,33 @@ def kill(nodes: tuple[str, ...], directory: Path | None) -> None:
 
 
 @lab.command()
-@click.argument("node")
+@_directory
+def stop(directory: Path | None) -> None:
+    """Stop the whole lab, and keep its services and data."""
+    from swarmlet.lab import power
+
+    asyncio.run(power.stop(_load(directory)))
+    click.echo(f"{_STOPPED.capitalize()}.")
+
+
+@lab.command()
+@click.argument("node", required=False)
 @click.option("--address", default="", help="New loopback address for the node, as if it had moved")
 @_directory
-def start(node: str, address: str, directory: Path | None) -> None:
-    """Start a node that was killed or shut down."""
-    asyncio.run(_start_and_wait(_load(directory), node, address))
+def start(node: str | None, address: str, directory: Path | None) -> None:
+    """Start the whole lab after a stop or a reboot, or only NODE."""
+    from swarmlet.lab import power
+
+    if node is None and address:
+        raise click.UsageError("--address applies to one node: name it")
+    made, began = _load(directory), time.monotonic()
+    if node is not None:
+        asyncio.run(_start_and_wait(made, node, address))
+        return
+    ready = asyncio.run(power.start(made))
+    click.echo(f"{counted(len(ready), 'node')} ready in {time.monotonic() - began:.1f} s")
+    for name in (each.name for each in made.layout.nodes if each.name not in ready):
+        click.echo(f"{name} is still cut off; `swarmlet lab heal {name}` connects it", err=True)
 
 
 @lab.command()
@@ -332,19 +397,29 @@ def logs(node: str, follow: bool, tail: int | None, directory: Path | None) -> N
 @_vm_options
 @_directory
 @click.pass_context
-def demo(ctx: click.Context, runtime: str, keep: bool, vms: bool, image: str, directory: Path | None) -> None:
+def demo(
+    ctx: click.Context,
+    runtime: str,
+    keep: bool,
+    vms: bool,
+    image: str,
+    memory_mib: int | None,
+    directory: Path | None,
+) -> None:
     """Watch a cluster keep its service up while its nodes are killed.
 
     It takes about a minute, and longer with --vms.
     """
     _check_vm_options(ctx)
+    _interrupt_at_sigterm(ctx)
+    place = directory and directory.absolute()
     if vms:
         from swarmlet.lab.vms import demo as vm_story
 
-        raise SystemExit(vm_story.run(directory and directory.absolute(), image=image, keep=keep))
+        raise SystemExit(vm_story.run(place, image=image, memory_mib=memory_mib, keep=keep))
     from swarmlet.lab import demo as story
 
-    raise SystemExit(asyncio.run(story.run(directory and directory.absolute(), runtime=runtime, keep=keep)))
+    raise SystemExit(asyncio.run(story.run(place, runtime=runtime, keep=keep)))
 
 
 def _place(directory: Path | None) -> Path:
@@ -360,7 +435,12 @@ def _load(directory: Path | None) -> AnyLab:
     if layout.vms:
         from swarmlet.lab.vms.cluster import VmLab
 
-        return VmLab(layout)
+        made = VmLab(layout)
+        if made.revive_forwarder():
+            click.echo(
+                "The process that forwards the lab's ports had ended, and was started again.", err=True
+            )
+        return made
     from swarmlet.lab.cluster import Lab
 
     return Lab(layout)
@@ -403,6 +483,7 @@ def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> N
         shlex.join(["swarmlet", *suggestion(made.layout.runtime, port)]),
         f"curl http://{address}:{port}/",
         f"swarmlet lab kill{option} {made.layout.nodes[-1].name}",
+        f"swarmlet lab stop{option}",
         f"swarmlet lab down{option}",
     ):
         click.echo(f"  {line}")

@@ -26,12 +26,22 @@ from swarmlet.api.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.lab import backends, containers, example, hostroot, images, partitions, processes, rootfs
+from swarmlet.lab import (
+    backends,
+    containers,
+    example,
+    hostroot,
+    images,
+    partitions,
+    pidfiles,
+    processes,
+    rootfs,
+)
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.backends import SeparateHosts, SharedMachine
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.layout import Layout, NodeLayout
-from swarmlet.lab.view import ClusterView
+from swarmlet.lab.view import AlreadyRunning, ClusterView
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url
 from swarmlet.runtime.task_files import TaskFiles
@@ -41,6 +51,8 @@ from swarmlet.util.task_set import cancel
 T = TypeVar("T")
 
 STOP_TIMEOUT_SECONDS = 120.0
+_TASK_STOP_SECONDS = 10.0
+_OF_TASKS = b"SWARMLET_TASK_ID="
 UP_TIMEOUT_SECONDS = 60.0
 """For each step in making a lab: all nodes start at once, and may have to compile their code first."""
 
@@ -73,7 +85,7 @@ class Lab(ClusterView):
             for node in self.layout.nodes
         }
 
-    def _cut_nodes(self) -> frozenset[str]:
+    def cut_nodes(self) -> frozenset[str]:
         return self.backend.cut_nodes()
 
     async def start(self, name: str, *, address: str = "") -> None:
@@ -84,10 +96,11 @@ class Lab(ClusterView):
         """
         node = self.layout.node(name)
         if await asyncio.to_thread(lambda: self.backend.is_fully_running(node, self.daemon_pids(name))):
-            raise FailedPrecondition(f"{name} is running already")
+            raise AlreadyRunning(f"{name} is running already")
         if address:
             node.address = address
             self.layout.save()
+        await asyncio.to_thread(self.backend.prepare)
         await self._await_socket(node, await self._spawn(node))
 
     async def kill(self, name: str) -> None:
@@ -101,7 +114,16 @@ class Lab(ClusterView):
     async def shut_down(self, name: str) -> None:
         """An orderly shutdown: the daemon has the tasks moved away, a host's engine stops, the power goes."""
         await self._end(await self._running_daemon(name), signal.SIGUSR1)
+        await self.halt(name)
+
+    async def halt(self, name: str) -> None:
+        """Gives the tasks of a node whose daemon has stopped their time to end, and then cuts its power."""
+        await asyncio.to_thread(self.backend.stop_containers, self.layout.node(name))
         await self._end(await asyncio.to_thread(self._engine_pids, name), signal.SIGTERM)
+        if self.layout.runtime == "process":
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_TASK_STOP_SECONDS):
+                    await self._end(await asyncio.to_thread(self._task_pids, name), signal.SIGTERM)
         await self.kill(name)
 
     async def _running_daemon(self, name: str) -> frozenset[int]:
@@ -113,6 +135,11 @@ class Lab(ClusterView):
         commands = processes.each_with("cmdline")
         engines = {pid for pid, words in commands if words and words[0].endswith(b"dockerd")}
         return self.pids(name) & engines if self.layout.hosts else frozenset()
+
+    def _task_pids(self, name: str) -> frozenset[int]:
+        environments = processes.each_with("environ")
+        tasks = {pid for pid, words in environments if any(word.startswith(_OF_TASKS) for word in words)}
+        return self.pids(name) & tasks
 
     async def _end(self, pids: frozenset[int], number: signal.Signals) -> None:
         processes.send(pids, number)
@@ -281,7 +308,13 @@ async def up(
 
 def require_empty(directory: Path) -> None:
     """Raises FailedPrecondition when `directory` has a lab or other files."""
-    if layouts.exists(directory) or processes.marked(layouts.lab_marker(directory)):
+    has_processes, layout = bool(pidfiles.find_all(directory)), _known_layout(directory)
+    if layout is not None and layout.is_complete and not has_processes:
+        raise FailedPrecondition(
+            f"there is a lab in {directory} already, which is stopped; `swarmlet lab start` starts it with "
+            "its services and data, `swarmlet lab down` removes it, --dir chooses another place"
+        )
+    if has_processes or layouts.exists(directory):
         raise FailedPrecondition(
             f"there is a lab in {directory} already; `swarmlet lab down` ends it, --dir chooses another place"
         )
@@ -325,7 +358,7 @@ def down(directory: Path) -> None:
 def traces(directory: Path) -> list[str]:
     """All traces of a lab in `directory`, even without its files; to check that nothing is left."""
     lab_id = layouts.lab_id(directory)
-    found = [f"process {pid}" for pid in sorted(processes.marked(layouts.lab_marker(directory)))]
+    found = [f"process {pid}" for pid in sorted(pidfiles.find_all(directory))]
     found += [str(group) for group in processes.groups(partitions.group_prefix(lab_id))]
     found += backends.traces_of_hosts(directory)
     found += [f"packet filter table {partitions.table(lab_id)}"] if partitions.cut_nodes(lab_id) else []
@@ -364,20 +397,21 @@ def _remove_containers(directory: Path) -> None:
     containers.remove_image(example.IMAGE)
 
 
-def clear(directory: Path) -> None:
-    """Kills and removes everything that markers and names identify as the lab's."""
-    lab_id = layouts.lab_id(directory)
-    groups = processes.groups(partitions.group_prefix(lab_id))
-    layout = _known_layout(directory)
-    running = processes.values_of(layouts.NODE_VARIABLE, layouts.lab_marker(directory))
-
-    def everything() -> frozenset[int]:
-        grouped = [processes.members(group) for group in groups]
-        return processes.marked(layouts.lab_marker(directory)).union(*grouped)
-
+def end_processes(directory: Path) -> None:
+    """Kills all processes of the lab, and removes the link to its hosts."""
+    groups = processes.groups(partitions.group_prefix(layouts.lab_id(directory)))
     backends.clear_hosts(directory)
-    processes.kill_all(everything)
-    for node in layout.nodes if layout is not None else ():
+    processes.kill_all(lambda: pidfiles.find_all(directory).union(*map(processes.members, groups)))
+
+
+def clear(directory: Path) -> None:
+    """Kills and removes everything that pid files, markers and names identify as the lab's."""
+    lab_id = layouts.lab_id(directory)
+    layout = _known_layout(directory)
+    running = () if layout else processes.values_of(layouts.NODE_VARIABLE, layouts.lab_marker(directory))
+    end_processes(directory)
+    has_local_tasks = layout is None or not layout.vms
+    for node in layout.nodes if layout is not None and has_local_tasks else ():
         TaskFiles(node.node_id).remove_all()
     partitions.heal_all(lab_id)
     processes.remove_groups(partitions.group_prefix(lab_id))
@@ -386,7 +420,8 @@ def clear(directory: Path) -> None:
     for path in layouts.owned_entries(directory, [Path(node) for node in running]):
         if path.is_dir() and not path.is_symlink():
             # By directory: the node's id, which changes with its swarm, may be unknown.
-            tmpfs_owner.remove_all(layouts.state_of(path))
+            if has_local_tasks:
+                tmpfs_owner.remove_all(layouts.state_of(path))
             shutil.rmtree(path)
         else:
             path.unlink()
@@ -396,7 +431,7 @@ def clear(directory: Path) -> None:
 
 @contextlib.contextmanager
 def exclusive(directory: Path) -> Iterator[None]:
-    """Locks the lab while it is being made or ended; the kernel releases the lock if the process dies.
+    """Locks the lab for a command that acts on all of it; the kernel releases the lock if the process dies.
 
     Raises FailedPrecondition while another process holds it.
     """
@@ -404,7 +439,9 @@ def exclusive(directory: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise FailedPrecondition(f"the lab in {directory} is being made or ended right now") from None
+            raise FailedPrecondition(
+                f"the lab in {directory} is being made, started, stopped or removed right now"
+            ) from None
         yield
 
 

@@ -29,6 +29,10 @@ def kill(node_id: str) -> None:
     _each(node_id, lambda api, container: api.kill(container), "running", "paused")
 
 
+def stop(node_id: str) -> None:
+    _each(node_id, lambda api, container: api.stop(container), "running")
+
+
 def pause(node_id: str) -> None:
     _each(node_id, lambda api, container: api.pause(container), "running")
 

@@ -45,6 +45,7 @@ _HOST_NETWORK_PREFIX = 24
 
 VMS = "vms"
 """The directory of what the virtual machines of a lab share."""
+MEMORY_MIB = 1024
 _EMULATION_SLOWDOWN = 10
 
 _LAYOUT_FILE = "lab.json"
@@ -108,6 +109,13 @@ class Layout:
     vms: bool = False
     """Whether every node is a virtual machine."""
     emulated: bool = False
+    memory_mib: int = MEMORY_MIB
+    """Of each virtual machine."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all nodes have joined the swarm."""
+        return all(node.node_id for node in self.nodes)
 
     @property
     def slowdown(self) -> int:
@@ -135,7 +143,8 @@ class Layout:
         nodes = [{**asdict(node), "directory": str(node.directory)} for node in self.nodes]
         root = str(self.root) if self.root else ""
         kind = {"hosts": self.hosts, "root": root, "vms": self.vms, "emulated": self.emulated}
-        text = json.dumps({"runtime": self.runtime, **kind, "nodes": nodes}, indent=1)
+        sizes = {"memory_mib": self.memory_mib}
+        text = json.dumps({"runtime": self.runtime, **kind, **sizes, "nodes": nodes}, indent=1)
         fresh = self.directory / f"{_LAYOUT_FILE}.new"
         fresh.write_text(text)
         fresh.replace(self.directory / _LAYOUT_FILE)
@@ -190,7 +199,8 @@ def load(directory: Path) -> Layout:
             raise ValueError("two nodes have one address")
         root = Path(raw["root"]) if raw.get("root") else None
         flags = {name: raw.get(name, False) for name in ("hosts", "vms", "emulated")}
-        return Layout(directory, raw["runtime"], nodes, root=root, **flags)
+        memory_mib = raw.get("memory_mib", MEMORY_MIB)
+        return Layout(directory, raw["runtime"], nodes, root=root, memory_mib=memory_mib, **flags)
     except (ValueError, KeyError, TypeError) as error:
         raise FailedPrecondition(
             f"{path} is not a lab's layout ({error}); "
@@ -277,7 +287,8 @@ def _free_network(directory: Path, count: int) -> str:
         if all(can_listen(f"{network}.{i + 1}") for i in range(count)):
             return network
     raise FailedPrecondition(
-        f"none of {_NETWORKS_TRIED} loopback networks has port {CLUSTER_PORT} and {CLUSTER_PORT + 1} free"
+        f"none of {_NETWORKS_TRIED} loopback networks has port {CLUSTER_PORT} and {CLUSTER_PORT + 1} free; "
+        "with --vms, the lab needs no address but 127.0.0.1"
     )
 
 

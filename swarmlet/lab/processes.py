@@ -2,8 +2,8 @@
 
 A node's daemon and all its tasks inherit the marker, also tasks that outlived their
 daemon. A task that has cleared its environment is still found by the control group of
-its node, if there is one. Everything is read from /proc; on a Mac, which can only have
-a lab of virtual machines, through psutil.
+its node, if there is one. Everything is read from /proc. A Mac can only have a lab of
+virtual machines, which has `pidfiles`; psutil finds there what has none.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import IO
 
 import psutil
 
@@ -32,7 +33,7 @@ _ENVIRONMENT_END = 48
 
 _LOG_LINES = 12
 _CONTROL = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-_HAS_PROC = sys.platform == "linux"
+HAS_PROC = sys.platform == "linux"
 
 _children: dict[int, subprocess.Popen[bytes]] = {}
 """Daemons that this process started: they must be waited for, or stay zombies until it ends."""
@@ -57,12 +58,13 @@ def values_of(variable: str, marker: bytes) -> frozenset[str]:
 
 def each_with(file: str) -> Iterator[tuple[int, list[bytes]]]:
     """The pids of all live processes, with the texts in that file of /proc: "cmdline" or "environ"."""
-    return _each_in_proc(file) if _HAS_PROC else _each_by_psutil(file)
+    return _each_in_proc(file) if HAS_PROC else _each_by_psutil(file)
 
 
 def _each_by_psutil(file: str) -> Iterator[tuple[int, list[bytes]]]:
     for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):  # ended meanwhile, or another user's
+        # Ended meanwhile, or another user's. On a Mac, psutil raises SystemError for one that is just ending.
+        with contextlib.suppress(psutil.Error, OSError, SystemError):
             words = process.cmdline() if file == "cmdline" else map("=".join, process.environ().items())
             yield process.pid, [os.fsencode(word) for word in words]
 
@@ -125,7 +127,7 @@ def state(pid: int) -> str:
 
 
 def is_stopped(pid: int) -> bool:
-    if _HAS_PROC:
+    if HAS_PROC:
         return state(pid) in ("T", "t")
     try:
         return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
@@ -195,6 +197,8 @@ def spawn(
     environment: Mapping[str, str],
     group: Path | None,
     pipes: bool = False,
+    stdin: IO[bytes] | int = subprocess.DEVNULL,
+    cwd: Path = Path("/"),
 ) -> subprocess.Popen[bytes]:
     """Starts a daemon in a session of its own, its output appended to `log`.
 
@@ -208,11 +212,11 @@ def spawn(
     with log.open("ab") as out:
         process = subprocess.Popen(
             command,
-            stdin=subprocess.PIPE if pipes else subprocess.DEVNULL,
+            stdin=subprocess.PIPE if pipes else stdin,
             stdout=subprocess.PIPE if pipes else out,
             stderr=out,
             env=dict(environment),
-            cwd="/",
+            cwd=cwd,
             start_new_session=True,
         )
     _children[process.pid] = process

@@ -107,7 +107,12 @@ async def run_swarmlet(show: Show, lab: ClusterView, *words: str) -> None:
         stderr=asyncio.subprocess.STDOUT,
         env={**os.environ, "SWARMLET_HOST": host},
     )
-    output, _ = await process.communicate()
+    try:
+        output, _ = await process.communicate()
+    finally:
+        # SIGTERM, unlike Ctrl-C, does not reach it.
+        if process.returncode is None:
+            process.kill()
     show.output(_without_progress(output.decode(errors="replace")))
     if process.returncode != 0:
         raise FailedPrecondition(f"`swarmlet {words[0]} {words[1]}` ended with status {process.returncode}")

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.errors import SwarmletError, Unavailable
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.lab import processes
 from swarmlet.lab.client import NodeClient
 from swarmlet.lab.layout import Layout, NodeLayout
@@ -19,6 +19,10 @@ READY_TIMEOUT_SECONDS = 20.0
 VIEW_TIMEOUT_SECONDS = 1.5
 """How long one manager may take to answer."""
 _POLL_SECONDS = 0.1
+
+
+class AlreadyRunning(FailedPrecondition):
+    """The node that was to start runs already."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +45,7 @@ class ClusterView(ABC):
         """The processes of this machine that run each node's daemon, by the node's name."""
 
     @abstractmethod
-    def _cut_nodes(self) -> frozenset[str]:
+    def cut_nodes(self) -> frozenset[str]:
         """The names of the nodes that are cut off."""
 
     def connect(self, name: str) -> NodeClient:
@@ -51,6 +55,34 @@ class ClusterView(ABC):
         """The nodes laid out as managers whose daemon runs and is not frozen; blocking."""
         live = self._live()
         return [node for node in self.layout.managers if node.name in live]
+
+    async def best_manager(self) -> NodeLayout | None:
+        """The first live manager that has a leader; without one, the first that is not cut off, if any."""
+        live, cut = await asyncio.to_thread(lambda: (self.live_managers(), self.cut_nodes()))
+        connected = [node for node in live if node.name not in cut]
+        # A manager may not have noticed yet that its leader is lost.
+        lost = {node.node_id for node in self.layout.managers if node not in connected}
+        for node in connected:
+            info = await self.info_of(node)
+            if info is not None and info.leader_id and info.leader_id not in lost:
+                return node
+        return next(iter(connected or live), None)
+
+    async def info_of(self, node: NodeLayout) -> pb.SwarmInfoResponse | None:
+        """The daemon's description of itself; None if it does not answer."""
+        try:
+            async with NodeClient(node.socket) as client:
+                return await client.info(timeout=VIEW_TIMEOUT_SECONDS * self.layout.slowdown)
+        except SwarmletError:
+            return None
+
+    def is_stopped(self) -> bool:
+        """Whether no node runs, as after `lab stop` or a reboot; blocking."""
+        return not any(self._daemons().values())
+
+    def paused_nodes(self) -> list[str]:
+        """The names of the nodes that are frozen; blocking."""
+        return [name for name, pids in self._daemons().items() if any(map(processes.is_stopped, pids))]
 
     def _live(self) -> frozenset[str]:
         return frozenset(
@@ -65,7 +97,7 @@ class ClusterView(ABC):
         The leader's own view if possible, else that of any manager that answers; raises Unavailable
         when none does. Dead nodes cause no delay.
         """
-        live, cut = await asyncio.to_thread(lambda: (self._live(), self._cut_nodes()))
+        live, cut = await asyncio.to_thread(lambda: (self._live(), self.cut_nodes()))
         managers = [node for node in self.layout.managers if node.name in live]
         requested = [node for node in managers if node.name not in cut] or managers
         responses = await asyncio.gather(*(self._send_request(node) for node in requested))
@@ -92,7 +124,7 @@ class ClusterView(ABC):
         known: dict[str, pb.Node] = {}
         with contextlib.suppress(Unavailable):
             leader, known = await self.view()
-        daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self._cut_nodes()))
+        daemons, cut = await asyncio.to_thread(lambda: (self._daemons(), self.cut_nodes()))
         return [
             self._status(node, daemons[node.name], known.get(node.name), leader, cut)
             for node in self.layout.nodes

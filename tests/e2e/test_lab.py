@@ -265,6 +265,45 @@ def test_status_works_while_everything_is_dead(lab: Commands) -> None:
     assert "lab start" in lab.lab("env", fails=True)
 
 
+SAVING = "trap 'echo saved >>$0; exit 1' TERM; echo started >>$0; sleep 600 & wait"
+
+
+def test_a_stopped_lab_starts_with_its_services_and_so_does_one_after_a_reboot(short_tmp: Path) -> None:
+    with running_lab("--managers", "3") as lab:
+        log = short_tmp / "log"
+        lab.create("db", "db", "sh", "-c", SAVING, str(log))
+        lab.lab("pause", "manager3")
+
+        lab.lab("stop")
+
+        assert [trace for trace in cluster.traces(lab.directory) if trace.startswith("process")] == []
+        assert log.read_text().split()[-1] == "saved"
+        for command in ("up", "env"):
+            assert "stopped; `swarmlet lab start` starts it" in lab.lab(command, fails=True)
+        for _ in range(2):
+            log.unlink()
+            assert "3 nodes ready" in lab.lab("start")
+            lab.until(log.exists, "the task's start")
+            cluster.end_processes(lab.directory)
+
+
+def test_start_without_a_name_starts_what_is_missing(lab: Commands) -> None:
+    lab.lab("kill", "manager2")
+
+    lab.lab("start")
+
+    assert {node["state"] for node in lab.status().values()} == {"Ready"}
+
+
+def test_sigterm_removes_a_lab_that_is_being_made(short_tmp: Path) -> None:
+    directory = short_tmp / "lab"
+    with subprocess.Popen([*cluster.program(), "lab", "up", "--runtime=process", f"--dir={directory}"]) as up:
+        Commands.until((directory / "manager1/daemon.log").exists, "a daemon")
+        up.terminate()
+
+    assert cluster.traces(directory) == []
+
+
 def _node_status(lab: Commands, name: str) -> str:
     return next(str(row["Status"]) for row in lab.rows("node", "ls") if row["Hostname"] == name)
 

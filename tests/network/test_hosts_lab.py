@@ -230,6 +230,24 @@ def test_start_brings_back_what_died_alone_on_a_host_that_lives(lab: HostsLab) -
     assert "running already" in lab.commands.lab("start", victim, fails=True)
 
 
+@pytest.mark.timeout(600)
+def test_the_lab_starts_with_its_data_after_a_stop_and_after_a_reboot(lab: HostsLab) -> None:
+    commands, marker = lab.commands, layout.lab_marker(lab.commands.directory)
+    saving = "trap 'echo saved >>/data/log; exit' TERM; echo started >>/data/log; sleep 3600 & wait"
+    commands.create("db", "--mount", "src=data,dst=/data", IMAGE, "sh", "-c", saving)
+    (log,) = commands.directory.glob("*/engine/volumes/data/_data/log")
+
+    commands.lab("stop")
+
+    assert [trace for trace in cluster.traces(commands.directory) if not trace.startswith("/")] == []
+    commands.lab("start")
+    commands.until(lambda: log.read_text().split() == ["started", "saved", "started"], "the first start")
+    processes.kill_all(lambda: processes.marked(marker))
+    commands.lab("start")
+    commands.until(lambda: log.read_text().split().count("started") == 3, "the second start")
+    commands.until(lambda: commands.replicas("web") == "3/3", "all replicas")
+
+
 def test_down_without_the_files_leaves_nothing(lab: HostsLab) -> None:
     directory = lab.commands.directory
     pids = frozenset[int]().union(*(lab.here.pids(name) for name in NODES))

@@ -7,111 +7,28 @@ namespace that has only its loopback interface: the image comes from a server in
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
-import tempfile
-import time
 from pathlib import Path
 
 import pytest
 
-from swarmlet.lab import cluster, example
+from swarmlet.lab import cluster, layout
+from tests.vms.user import NODES, user_without_network
 
 pytestmark = [pytest.mark.qemu, pytest.mark.root, pytest.mark.timeout(3 * 3600)]
 
 CHECKOUT = Path(__file__).parents[2]
 NOBODY = 65534
 SERVER_PORT = 8000
-WEB = f"http://127.0.0.1:{example.PUBLISHED_PORT}/"
-WAIT_SECONDS = 900
-NODES = ["manager1", "manager2", "manager3"]
-
-
-class User:
-    """Somebody without root, on a computer without a network."""
-
-    def __init__(self, home: Path, namespace_pid: int) -> None:
-        self.home = home
-        self.lab = home / ".local/state/swarmlet/lab"
-        self.prefix = [
-            *("nsenter", f"--net=/proc/{namespace_pid}/ns/net"),
-            *("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"),
-            *(
-                "env",
-                "-i",
-                f"HOME={home}",
-                "LANG=C.UTF-8",
-                f"PATH={Path(sys.executable).parent}:/usr/bin:/bin",
-            ),
-        ]
-
-    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
-        """Types a line into a shell that is connected to the lab, if there is one."""
-        connected = (
-            f'eval "$(swarmlet lab env 2>/dev/null)"; {line}' if line.startswith("swarmlet ") else line
-        )
-        return subprocess.run(
-            [*self.prefix, "sh", "-c", line if line.startswith("swarmlet lab ") else connected],
-            cwd=self.home,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-
-    def run(self, line: str) -> str:
-        done = self.attempt(line)
-        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
-        return done.stdout
-
-    def status(self) -> dict:
-        return json.loads(self.run("swarmlet lab status --format json"))
-
-    def node(self, state: str = "Ready") -> str:
-        """The last node in this state that does not lead."""
-        return [n["name"] for n in self.status()["nodes"] if n["state"] == state and not n["leader"]][-1]
-
-    def until(self, holds, what: str) -> None:
-        deadline = time.monotonic() + WAIT_SECONDS
-        while not holds():
-            assert time.monotonic() < deadline, f"waited for {what}: {self.status()}"
-            time.sleep(3)
-
-    def until_served_by(self, nodes: list[str]) -> None:
-        """Waits until exactly these nodes are Ready and take the requests, and the service answers."""
-
-        def holds() -> bool:
-            status = self.status()
-            ready = [node["name"] for node in status["nodes"] if node["state"] == "Ready"]
-            return ready == nodes == status["ports"][0]["nodes"]
-
-        self.until(holds, f"only {nodes} to serve")
-        self.until(lambda: "version 2" in self.attempt(f"curl -sm 30 {WEB}").stdout, "an answer")
-
-    def until_down(self, name: str) -> None:
-        """Waits until another manager sees the node as Down."""
-        (host, *_) = (node["host"] for node in self.status()["nodes"] if node["name"] != name)
-        line = f"swarmlet -H {host} node inspect --format '{{{{.Status.State}}}}' {name}"
-        self.until(lambda: self.attempt(line).stdout == "down\n", f"{name} to be Down")
 
 
 @pytest.fixture(scope="module")
 def user():
-    home = Path(tempfile.mkdtemp(prefix="swl-", dir="/tmp"))
-    os.chown(home, NOBODY, NOBODY)
-    holding = ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"]
-    with subprocess.Popen(holding, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as namespace:
-        assert namespace.stdout.readline() == b"up\n"
-        made = User(home, namespace.pid)
-        try:
-            yield made
-        finally:
-            cluster.clear(made.lab)
-            shutil.rmtree(home)
+    with user_without_network(NOBODY) as made:
+        yield made
 
 
 @pytest.fixture(scope="module")
@@ -142,6 +59,12 @@ def test_the_demo_holds_and_no_request_fails_in_its_update(demo):
     assert "The machines are emulated" in demo
     assert re.search(r"✓ [1-9]\d+ requests during the update, 0 failed", demo)
     assert "Everything held" in demo
+
+
+def test_the_dashboard_of_the_killed_leader_still_answers(user, demo):
+    port = layout.load(user.lab).node(user.node("killed")).dashboard_port
+
+    user.until(lambda: "Swarmlet" in user.attempt(f"curl -sm 60 127.0.0.1:{port}/login").stdout, "the page")
 
 
 def test_a_killed_machine_boots_again_and_gets_the_images_that_it_missed(user, demo):
@@ -217,6 +140,27 @@ def test_a_shutdown_ends_with_the_power_off(user, demo):
     assert user.node("killed") == name
     assert "Power down" in (user.lab / name / "console.log").read_text(errors="replace")
     user.until_served_by([each for each in NODES if each != name])
+
+
+def test_a_stopped_lab_starts_with_its_service_and_data(user, demo):
+    """One machine is off already."""
+    name = user.node()
+    user.run(f"swarmlet lab exec {name} sh -c 'echo kept >/root/note'")
+
+    user.run("swarmlet lab stop")
+
+    user.assert_stopped()
+    assert "3 nodes ready" in user.run("swarmlet lab start")
+    user.until_served_by(NODES)
+    assert user.run(f"swarmlet lab exec {name} cat /root/note") == "kept\n"
+
+
+def test_a_lab_that_a_reboot_has_ended_starts_again(user, demo):
+    user.reboot()
+
+    user.assert_stopped()
+    assert "3 nodes ready" in user.run("swarmlet lab start")
+    user.until_served_by(NODES)
 
 
 def test_down_leaves_only_the_cache_and_the_next_lab_installs_nothing(user, demo):

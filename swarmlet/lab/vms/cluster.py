@@ -1,7 +1,7 @@
 """The operations of `Lab` for nodes that are virtual machines.
 
 A machine's daemon answers at the same socket as any other node's, through the forwarder. Like `Lab`, this
-holds no state: a machine is found by the marker of its QEMU.
+holds no state: a machine is found by the pid file of its QEMU.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.lab import engines, images, processes
+from swarmlet.lab import engines, images, pidfiles, processes
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.locks import locked
-from swarmlet.lab.view import ClusterView
-from swarmlet.lab.vms import qemu, resources
+from swarmlet.lab.view import AlreadyRunning, ClusterView
+from swarmlet.lab.vms import ports, qemu, resources
 from swarmlet.lab.vms.machine import Machine
 from swarmlet.lab.vms.switch import Switch
 
 _DAEMON_TIMEOUT_SECONDS = 60.0
+_FORWARDER = f"{layouts.VMS}/forwarder"
 # With its socket, or the next request would start the daemon again.
 _UNITS = "swarmlet.socket swarmlet.service"
 _START_UNLESS_ACTIVE = (
@@ -35,22 +36,26 @@ class VmLab(ClusterView):
     def machine(self, name: str) -> Machine:
         return Machine(self.layout, self.layout.node(name))
 
-    def connected_nodes(self) -> dict[str, frozenset[int]]:
-        """The pids of the machines that run, and are neither paused nor cut off, by name; blocking."""
-        cut = self._cut_nodes()
-        running = {name: pids for name, pids in self._daemons().items() if pids and name not in cut}
-        return {name: pids for name, pids in running.items() if not any(map(processes.is_stopped, pids))}
+    def connected_nodes(self) -> frozenset[str]:
+        """The names of the machines that run, and are neither paused nor cut off; blocking."""
+        return self._live() - self.cut_nodes()
 
-    def start_forwarder(self) -> None:
-        """Starts the forwarder unless it runs; blocking."""
-        name = self.layout.directory / layouts.VMS / "forwarder"
-        if not processes.marked(layouts.node_marker(name)):
-            processes.spawn(
-                [sys.executable, "-m", "swarmlet.lab.vms.forwarder", str(self.layout.directory)],
-                log=name.with_suffix(".log"),
-                environment=layouts.marked_environment(self.layout.directory, name),
-                group=None,
-            )
+    def start_forwarder(self) -> bool:
+        """Starts the forwarder and returns True, unless it runs; blocking."""
+        if self._forwarder_pids():
+            return False
+        directory = self.layout.directory
+        ports.forget(self.layout)
+        command = [sys.executable, "-m", "swarmlet.lab.vms.forwarder", str(directory)]
+        pidfiles.spawn(directory, directory / _FORWARDER, command, log=directory / f"{_FORWARDER}.log")
+        return True
+
+    def revive_forwarder(self) -> bool:
+        """Starts the forwarder if it has died while machines run, and returns whether it had; blocking."""
+        if not self.layout.is_complete or self.is_stopped():
+            return False
+        with locked(self.layout.directory / layouts.VMS):
+            return self.start_forwarder()
 
     async def await_daemon(self, name: str) -> pb.SwarmInfoResponse:
         """Returns the daemon's description of itself as soon as it answers. Raises Unavailable."""
@@ -79,9 +84,8 @@ class VmLab(ClusterView):
         else:
             await asyncio.to_thread(self._power_on, name)
         await machine.await_boot()
-        said = await asyncio.to_thread(machine.run, _START_UNLESS_ACTIVE) if was_on else b""
-        if said == b"active\n":
-            raise FailedPrecondition(f"{name} is running already")
+        if was_on and await machine.run(_START_UNLESS_ACTIVE) == b"active\n":
+            raise AlreadyRunning(f"{name} is running already")
         await self.await_daemon(name)
         await asyncio.to_thread(self._load_images, [name])
 
@@ -91,12 +95,17 @@ class VmLab(ClusterView):
 
     async def stop_daemon(self, name: str) -> None:
         """Has systemd stop the daemon; its tasks go on. `start` starts it again."""
-        await asyncio.to_thread(lambda: self._running(name).run(f"systemctl stop {_UNITS}"))
+        machine = await asyncio.to_thread(self._running, name)
+        await machine.run(f"systemctl stop {_UNITS}")
 
     async def shut_down(self, name: str) -> None:
         """Has systemd shut the machine down, which first lets the daemon move its tasks away."""
         machine = await asyncio.to_thread(self._running, name)
         await machine.shut_down()
+
+    async def halt(self, name: str) -> None:
+        """Shuts the machine down, unless it is off."""
+        await self.machine(name).shut_down()
 
     async def pause(self, name: str) -> None:
         """Freezes the whole machine. Its clock goes on."""
@@ -136,22 +145,26 @@ class VmLab(ClusterView):
         self._load_images(sorted(self._live()))
 
     def _daemons(self) -> dict[str, frozenset[int]]:
-        running = list(processes.each_with("environ"))
-        return {
-            node.name: frozenset(pid for pid, words in running if node.marker in words)
-            for node in self.layout.nodes
-        }
+        return {node.name: self.machine(node.name).pids() for node in self.layout.nodes}
 
-    def _cut_nodes(self) -> frozenset[str]:
+    def cut_nodes(self) -> frozenset[str]:
         return Switch(self.layout).cut_nodes()
+
+    def _forwarder_pids(self) -> frozenset[int]:
+        return pidfiles.find(self.layout.directory, self.layout.directory / _FORWARDER)
 
     def _power_on(self, name: str) -> None:
         machine, found = self.machine(name), qemu.find()
-        resources.require_memory(1)
+        if found.is_emulated and not self.layout.emulated:
+            raise FailedPrecondition(f"this lab needs the virtualization that it had: {found.why_emulated}")
+        resources.require_memory(1, self.layout.memory_mib)
         # After a reboot of the host, several commands at once would each start a switch and a forwarder.
         with locked(self.layout.directory / layouts.VMS):
             if machine.pids():
-                raise FailedPrecondition(f"{name} is running already")
+                raise AlreadyRunning(f"{name} is running already")
+            if not self._forwarder_pids():
+                for node in self.layout.managers:
+                    resources.require_port(node.dashboard_port, f"the dashboard of {node.name}")
             machine.power_on(found)
             self.start_forwarder()
 

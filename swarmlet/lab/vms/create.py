@@ -11,11 +11,14 @@ import contextlib
 import os
 import shlex
 import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import click
+
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
-from swarmlet.lab import cluster
+from swarmlet.lab import cluster, pidfiles
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.layout import Layout
 from swarmlet.lab.view import READY_TIMEOUT_SECONDS
@@ -43,15 +46,28 @@ systemctl stop swarmlet.socket swarmlet.service docker.socket docker.service
 rm -rf /var/lib/swarmlet /var/lib/docker/engine-id
 apt-get clean
 : >/etc/machine-id
+ln -sf /dev/null /etc/systemd/system/systemd-timesyncd.service
+ln -sf /dev/null /etc/systemd/system/systemd-time-wait-sync.service
 """
-"""Removes what must differ between the copies of a disk. cloud-init renews the rest."""
+"""Removes what must differ between the copies of a disk. cloud-init renews the rest.
+
+The forwarder gives machines this host's time, which a time service would undo if the two differ.
+"""
 _FORGET_KEY = "rm /root/.ssh/authorized_keys"
 """Later labs must not admit this lab's user. No further login is possible."""
 _FINISH = "touch /etc/cloud/cloud-init.disabled && sync"
 """Later boots are faster without cloud-init, which has nothing more to do."""
 
 
-def up(directory: Path, *, managers: int, workers: int, image: str, say: Callable[[str], None]) -> VmLab:
+def up(
+    directory: Path,
+    *,
+    managers: int,
+    workers: int,
+    image: str,
+    say: Callable[[str], None],
+    memory_mib: int | None = None,
+) -> VmLab:
     """Creates the lab and returns when it is ready; on failure removes everything and raises the reason.
 
     `image` is a file or URL, or empty for Debian's cloud image. `say` gets the progress.
@@ -60,12 +76,16 @@ def up(directory: Path, *, managers: int, workers: int, image: str, say: Callabl
     layout = _plan(directory, managers, workers)
     found = qemu.find()
     layout.emulated = found.is_emulated
+    layout.memory_mib = memory_mib or layout.memory_mib
     cache = download.cache_directory()
     resources.require_ssh()
-    resources.require_memory(len(layout.nodes))
+    resources.require_memory(len(layout.nodes), layout.memory_mib)
     resources.require_disk(len(layout.nodes), directory, cache)
     if found.is_emulated:
         say(f"The machines are emulated, which is ten to twenty times slower: {found.why_emulated}.")
+        can_ask = sys.stdin.isatty() and sys.stderr.isatty()
+        if can_ask and not click.confirm("The first lab then takes about half an hour. Go on?", err=True):
+            raise FailedPrecondition("no lab was made")
     lab = VmLab(layout)
     try:
         file = download.fetch(image or download.debian_url(found.architecture), cache)
@@ -116,12 +136,13 @@ class _Setup:
         self._lab.start_forwarder()
         self._boot(self._machines, base)
         for machine in self._machines:
-            machine.run(_FINISH)
+            asyncio.run(machine.run(_FINISH))
         self._form_swarm()
 
     def _write_shared_files(self) -> None:
         programs = self._shared / "bin"
         programs.mkdir(parents=True)
+        pidfiles.directory(self._layout.directory).mkdir()
         seed.write_ssh_files(self._shared)
         # The installer runs the ssh of its PATH, which would read the user's settings. The first value of an
         # option counts, and the installer's own give up on a machine that is silent for ten seconds.
@@ -139,9 +160,11 @@ class _Setup:
         self._say("Installing Docker and Swarmlet on one machine; later labs reuse its disk")
         self._boot([machine], image)
         self._initialize(machine)
-        machine.run(_GENERALIZE)
+        asyncio.run(machine.run(_GENERALIZE))
         asyncio.run(machine.shut_down(first=_FORGET_KEY))
         disks.flatten(machine.disk, base)
+        # It may have the password of a proxy.
+        base.chmod(0o600)
         machine.disk.unlink()
 
     def _boot(self, machines: Sequence[Machine], base: Path) -> None:
@@ -214,11 +237,16 @@ class _Setup:
             errors="replace",
         )
         assert process.stdout is not None
-        for line in process.stdout:
-            for machine in self._machines:
-                line = line.replace(machine.destination, machine.node.name)
-            if any(word in line for word in (": installing ", " joined the swarm ", "WARNING: ")):
-                self._say(f"  {line.rstrip()}")
-            else:
-                lines.append(line.rstrip())
-        return process.wait(), lines
+        try:
+            for line in process.stdout:
+                for machine in self._machines:
+                    line = line.replace(machine.destination, machine.node.name)
+                if any(word in line for word in (": installing ", " joined the swarm ", "WARNING: ")):
+                    self._say(f"  {line.rstrip()}")
+                else:
+                    lines.append(line.rstrip())
+            return process.wait(), lines
+        finally:
+            # SIGTERM, unlike Ctrl-C, does not reach it. Its ssh ends with the machines.
+            process.kill()
+            process.wait()

@@ -42,7 +42,7 @@ dpkg-deb --fsys-tarfile *.deb | tar -xO --wildcards '*/bin/busybox'
 """Prints a web server for the machines' processor, from where they got Docker: the demo needs no registry."""
 
 
-def run(directory: Path | None, *, image: str, keep: bool) -> int:
+def run(directory: Path | None, *, image: str, keep: bool, memory_mib: int | None = None) -> int:
     """Runs the demo in a new lab; returns the exit status. Raises the error if the lab cannot be made."""
     place = directory or layouts.default_directory()
     chosen = [] if directory is None else ["--dir", str(directory)]
@@ -51,10 +51,10 @@ def run(directory: Path | None, *, image: str, keep: bool) -> int:
     show = Show()
     show.title("swarmlet: three virtual machines, one service, a power loss")
     show.chapter("Three virtual machines become one cluster")
-    show.command(
-        ["swarmlet", "lab", "up", "--vms", *(["--image", download.shown(image)] if image else []), *chosen]
-    )
-    lab = create.up(place, managers=3, workers=0, image=image, say=show.output)
+    flags = ["--image", download.shown(image)] if image else []
+    flags += ["--memory", f"{memory_mib}m"] if memory_mib else []
+    show.command(["swarmlet", "lab", "up", "--vms", *flags, *chosen])
+    lab = create.up(place, managers=3, workers=0, image=image, memory_mib=memory_mib, say=show.output)
     try:
         show.time("three machines installed and ready", monotonic() - began)
         asyncio.run(_Story(show, lab, chosen).play())
@@ -82,7 +82,8 @@ class _Story:
 
     async def _create(self) -> None:
         self._show.chapter("A service with three replicas, published on every node")
-        image_and_command = await asyncio.to_thread(self._load_image)
+        program = await self._lab.machine(self._names[0]).run(_FETCH_BUSYBOX)
+        image_and_command = await asyncio.to_thread(self._load_image, program)
         began = monotonic()
         await self._swarmlet(
             *("service", "create", "--name", SERVICE, "--replicas", str(REPLICAS), "--env", "VERSION=1"),
@@ -132,10 +133,10 @@ class _Story:
         await self._swarmlet("service", "ps", SERVICE)
         await self._check_answers([name for name in self._names if name != leader], "version 2")
 
-    def _load_image(self) -> list[str]:
+    def _load_image(self, program: bytes) -> list[str]:
         with tempfile.TemporaryDirectory() as directory:
             busybox = Path(directory, "busybox")
-            busybox.write_bytes(self._lab.machine(self._names[0]).run(_FETCH_BUSYBOX))
+            busybox.write_bytes(program)
             busybox.chmod(0o755)
             return example.prepare_hosts(self._lab.load_image, busybox)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import sys
+import time
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote, urljoin, urlsplit
 
@@ -20,6 +22,7 @@ _DEBIAN = "https://cloud.debian.org/images/cloud/trixie/latest/debian-13-generic
 _DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _DIGEST_FILES = {"SHA512SUMS": "sha512", "SHA256SUMS": "sha256"}
 _TIMEOUT_SECONDS = 30.0
+_RETRY_SECONDS = (1.0, 4.0, 15.0)
 _CHUNK_BYTES = 1 << 18
 _ADVICE = "Try again, or download the image yourself and give the file with --image."
 
@@ -51,7 +54,7 @@ def fetch(source: str, cache: Path) -> Path:
         cache.mkdir(parents=True, exist_ok=True)
         with locked(cache):
             if not kept.exists():
-                _download(source, name, kept)
+                _download_with_retries(source, name, kept)
     except requests.RequestException as error:
         raise Unavailable(f"cannot download {shown(source)}: {_reason(error)}. {_ADVICE}") from error
     except OSError as error:
@@ -66,31 +69,63 @@ def shown(source: str) -> str:
     return re.sub(r"^(https?://)(?:[^/]*@)?([^?]*).*", r"\1\2", source)
 
 
-def _download(url: str, name: str, kept: Path) -> None:
-    algorithm, published = _published_digest(url, name)
-    digest = hashlib.new(algorithm)
+def _download_with_retries(url: str, name: str, kept: Path) -> None:
     partial = kept.with_suffix(".part")
-    columns = (BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
     try:
-        with requests.get(url, stream=True, timeout=_TIMEOUT_SECONDS) as response, partial.open("wb") as file:
-            response.raise_for_status()
-            length = response.headers.get("Content-Length", "")
-            with Progress("Downloading the image", *columns, console=Console(stderr=True)) as progress:
-                bar = progress.add_task("", total=int(length) if length.isdecimal() else None)
-                for chunk in response.iter_content(_CHUNK_BYTES):
-                    file.write(chunk)
-                    digest.update(chunk)
-                    progress.advance(bar, len(chunk))
-            file.flush()
-            os.fsync(file.fileno())
-        if digest.hexdigest() != published:
-            raise Unavailable(
-                f"the download of {shown(url)} does not match its published digest: it is damaged, "
-                f"or a new image has just replaced it. {_ADVICE}"
-            )
-        partial.replace(kept)
+        for pause_seconds in (*_RETRY_SECONDS, None):
+            try:
+                _download(url, name, partial)
+                partial.replace(kept)
+                return
+            except (requests.RequestException, Unavailable) as error:
+                if pause_seconds is None or not _may_pass(error):
+                    raise
+                reason = "its digest does not match" if isinstance(error, Unavailable) else _reason(error)
+                sys.stderr.write(f"The download has failed: {reason}. Trying again.\n")
+                time.sleep(pause_seconds)
     finally:
         partial.unlink(missing_ok=True)
+
+
+def _may_pass(error: requests.RequestException | Unavailable) -> bool:
+    """Whether another attempt may succeed."""
+    if isinstance(error, requests.HTTPError) and error.response is not None:
+        # Debian's server redirects to mirrors, and one may not have a new image yet.
+        return error.response.status_code >= requests.codes.server_error or bool(error.response.history)
+    return not isinstance(error, ValueError)  # an invalid URL
+
+
+def _download(url: str, name: str, partial: Path) -> None:
+    """Completes the file `partial`, and checks it."""
+    algorithm, published = _published_digest(url, name)
+    present = partial.stat().st_size if partial.exists() else 0
+    headers = {"Range": f"bytes={present}-"} if present else {}
+    columns = (BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+    with requests.get(url, headers=headers, stream=True, timeout=_TIMEOUT_SECONDS) as response:
+        # Otherwise nothing is missing, or the image has changed: the digest tells which.
+        if response.status_code != requests.codes.range_not_satisfiable:
+            response.raise_for_status()
+            present = present if response.status_code == requests.codes.partial_content else 0
+            length = response.headers.get("Content-Length", "")
+            total = present + int(length) if length.isdecimal() else None
+            with (
+                partial.open("ab" if present else "wb") as file,
+                Progress("Downloading the image", *columns, console=Console(stderr=True)) as progress,
+            ):
+                bar = progress.add_task("", total=total, completed=present)
+                for chunk in response.iter_content(_CHUNK_BYTES):
+                    file.write(chunk)
+                    progress.advance(bar, len(chunk))
+    with partial.open("a+b") as whole:
+        os.fsync(whole.fileno())
+        whole.seek(0)
+        digest = hashlib.file_digest(whole, algorithm).hexdigest()
+    if digest != published:
+        partial.unlink()
+        raise Unavailable(
+            f"the download of {shown(url)} does not match its published digest: it is damaged, "
+            f"or a new image has just replaced it. {_ADVICE}"
+        )
 
 
 def _published_digest(url: str, name: str) -> tuple[str, str]:

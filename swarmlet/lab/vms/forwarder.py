@@ -1,8 +1,8 @@
 """The process that connects this host to a lab's machines: `python -m swarmlet.lab.vms.forwarder DIRECTORY`.
 
-It keeps an ssh connection to each machine, which carries the sockets of its daemon and engine, and its
-dashboard. It also is the load balancer in front of the swarm: it listens for each published port on the
-loopback address, and hands connections to the nodes in turn, through QEMU's user network.
+It keeps an ssh connection to each machine, which carries the sockets of its daemon and engine, its dashboard
+and its published ports, and sets its clock. It also is the load balancer in front of the swarm: it listens on
+the loopback address, and hands connections to the nodes in turn.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ import asyncio
 import contextlib
 import itertools
 import os
-import socket
+import resource
 import sys
+from collections import defaultdict
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
@@ -20,19 +21,23 @@ from pathlib import Path
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.lab import layout as layouts
+from swarmlet.lab import pidfiles, processes
 from swarmlet.lab.view import VIEW_TIMEOUT_SECONDS
-from swarmlet.lab.vms import monitor, ports
+from swarmlet.lab.vms import ports
 from swarmlet.lab.vms.cluster import VmLab
 from swarmlet.lab.vms.machine import Machine
 from swarmlet.lab.vms.ports import Port
 from swarmlet.lab.vms.resources import LOOPBACK
 
 _POLL_SECONDS = 0.5
+_CLOCK_SECONDS = 20.0
 _READ_BYTES = 1 << 16
+_OPEN_FILES = 10240
+"""The most that macOS allows. Its default is 256, and each connection takes two."""
 
 
 async def keep_connected(machine: Machine, lab_directory: Path) -> None:
-    """Holds the ssh connection to a machine whenever it runs."""
+    """Holds the ssh connection to a machine whenever it runs. That of an earlier forwarder is kept."""
     node = machine.node
     # Relative to the node's directory, whose path may have a colon.
     forwards = [
@@ -41,17 +46,24 @@ async def keep_connected(machine: Machine, lab_directory: Path) -> None:
         f"./{machine.engine_socket.name}:/run/docker.sock",
     ]
     if node.dashboard_port:
-        forwards.append(f"{LOOPBACK}:{node.dashboard_port}:{LOOPBACK}:{node.dashboard_port}")
+        forwards.append(f"./{machine.dashboard_socket.name}:{LOOPBACK}:{node.dashboard_port}")
     options = ["-N", "-M", "-q", "-oStreamLocalBindUnlink=yes", *(f"-L{each}" for each in forwards)]
-    environment = layouts.marked_environment(lab_directory, machine.control_socket)
+    command, log = machine.ssh_command(*options), node.directory / "ssh.log"
     while True:
-        if await asyncio.to_thread(machine.pids):
+        processes.reap()
+        if await asyncio.to_thread(lambda: machine.pids() and not machine.ssh_pids()):
             machine.control_socket.unlink(missing_ok=True)
-            ssh = await asyncio.create_subprocess_exec(
-                *machine.ssh_command(*options), cwd=node.directory, env=environment
-            )
-            await ssh.wait()
+            pidfiles.spawn(lab_directory, machine.control_socket, command, log=log, cwd=node.directory)
         await asyncio.sleep(_POLL_SECONDS)
+
+
+async def keep_clock(machine: Machine) -> None:
+    """Keeps the machine's clock at this host's: on a Mac, it stands still while the host sleeps."""
+    while True:
+        await asyncio.sleep(_CLOCK_SECONDS)
+        if machine.control_socket.exists():
+            with contextlib.suppress(SwarmletError):  # it is off, paused or busy
+                await machine.correct_clock()
 
 
 class Balancer:
@@ -59,11 +71,12 @@ class Balancer:
 
     def __init__(self) -> None:
         self._servers: dict[int, asyncio.Server] = {}
-        self._backends: dict[int, list[int]] = {}
+        self._backends: dict[int, list[Path]] = {}
         self._turns: dict[int, itertools.count[int]] = {}
+        self._clients: defaultdict[int, set[asyncio.StreamWriter]] = defaultdict(set)
 
-    async def serve(self, backends: dict[int, list[int]]) -> dict[int, str]:
-        """Serves exactly these ports, each with its backends' ports. Returns why some cannot be served."""
+    async def serve(self, backends: dict[int, list[Path]]) -> dict[int, str]:
+        """Serves exactly these ports, each with its backends' sockets. Returns why some cannot be served."""
         self._backends = backends
         for port in self._servers.keys() - backends.keys():
             self._servers.pop(port).close()
@@ -76,19 +89,28 @@ class Balancer:
                 errors[port] = f"cannot listen on port {port}: {os.strerror(error.errno or 0)}"
         return errors
 
+    def disconnect(self, port: int) -> None:
+        """Ends the port's open connections."""
+        for client in self._clients[port]:
+            client.transport.abort()
+
     async def _forward(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         backends, turn = self._backends.get(port, []), next(self._turns[port])
-        with contextlib.closing(writer):
+        self._clients[port].add(writer)
+        try:
             for attempt in range(len(backends)):
                 try:
-                    answers, requests = await asyncio.open_connection(
-                        LOOPBACK, backends[(turn + attempt) % len(backends)]
+                    answers, requests = await asyncio.open_unix_connection(
+                        backends[(turn + attempt) % len(backends)]
                     )
                 except OSError:  # the machine has just lost its power
                     continue
                 with contextlib.closing(requests), contextlib.suppress(OSError):
                     await asyncio.gather(_copy(reader, requests), _copy(answers, writer))
                 return
+        finally:
+            self._clients[port].discard(writer)
+            writer.close()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -96,6 +118,26 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         writer.write(data)
         await writer.drain()
     writer.write_eof()
+
+
+async def serve_dashboards(lab: VmLab) -> None:
+    """Leads the port of each manager's dashboard to that manager, and to another while it does not answer."""
+    balancer, managers = Balancer(), lab.layout.managers
+    before: dict[int, list[Path]] = {}
+    while True:
+        live = await asyncio.to_thread(lab.live_managers)
+        infos = await asyncio.gather(*map(lab.info_of, live))
+        answering = [node for node, info in zip(live, infos, strict=True) if info is not None]
+        backends: dict[int, list[Path]] = {}
+        for node in managers:
+            chosen = node if node in answering or not answering else answering[0]
+            backends[node.dashboard_port] = [lab.machine(chosen.name).dashboard_socket]
+        await balancer.serve(backends)
+        # A session lives on one manager. An open page that has to connect again logs in at the next one.
+        for port in (port for port in before if before[port] != backends[port]):
+            balancer.disconnect(port)
+        before = backends
+        await asyncio.sleep(_POLL_SECONDS * lab.layout.slowdown)
 
 
 class PortFollower:
@@ -106,8 +148,8 @@ class PortFollower:
         self._balancer = Balancer()
         self._published: list[Port] = []
         self._saved: list[Port] | None = None
-        self._entrances: dict[tuple[frozenset[int], int], int] = {}
-        """The port at which a QEMU listens for its machine, by its pids and the machine's port."""
+        self._entrances: dict[tuple[str, frozenset[int], int], Path] = {}
+        """The sockets that lead to published ports, by the node, the pids of its ssh, and the port."""
 
     async def run(self) -> None:
         while True:
@@ -135,14 +177,12 @@ class PortFollower:
 
     async def _apply(self, published: list[Port]) -> None:
         connected = await asyncio.to_thread(self._lab.connected_nodes)
-        backends: dict[int, list[int]] = {}
+        backends: dict[int, list[Path]] = {}
         for port in (each for each in published if not each.error):
             entrances = {}
             for name in (each for each in port.nodes if each in connected):
                 with contextlib.suppress(SwarmletError):  # it has just lost its power
-                    entrances[name] = await asyncio.to_thread(
-                        self._entrance, name, connected[name], port.published
-                    )
+                    entrances[name] = await self._entrance(name, port.published)
             port.nodes, backends[port.local] = list(entrances), list(entrances.values())
         errors = await self._balancer.serve(backends)
         for port in published:
@@ -151,24 +191,25 @@ class PortFollower:
             await asyncio.to_thread(ports.save, self._lab.layout, published)
             self._saved = published
 
-    def _entrance(self, name: str, pids: frozenset[int], published: int) -> int:
-        """Returns a port of the loopback address that leads to the machine's, and opens it at first."""
-        if (pids, published) not in self._entrances:
-            with socket.create_server((LOOPBACK, 0)) as probe:
-                free = probe.getsockname()[1]
-            line = f"hostfwd_add user tcp:{LOOPBACK}:{free}-:{published}"
-            path = self._lab.machine(name).monitor
-            if refusal := monitor.execute(path, "human-monitor-command", {"command-line": line}):
-                raise Unavailable(refusal)
-            self._entrances[pids, published] = free
-        return self._entrances[pids, published]
+    async def _entrance(self, name: str, published: int) -> Path:
+        """Returns a socket that leads to the machine's port, and opens it at first."""
+        machine = self._lab.machine(name)
+        key = name, await asyncio.to_thread(machine.ssh_pids), published
+        if key not in self._entrances:
+            self._entrances[key] = await machine.forward(published)
+        return self._entrances[key]
 
 
 async def main(directory: Path) -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(_OPEN_FILES, hard)), hard))
     lab = VmLab(layouts.load(directory))
     async with asyncio.TaskGroup() as group:
-        for node in lab.layout.nodes:
-            group.create_task(keep_connected(lab.machine(node.name), directory))
+        for machine in (lab.machine(node.name) for node in lab.layout.nodes):
+            group.create_task(keep_connected(machine, directory))
+            group.create_task(keep_clock(machine))
+        group.create_task(serve_dashboards(lab))
         group.create_task(PortFollower(lab).run())
 
 

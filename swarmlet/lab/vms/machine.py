@@ -1,20 +1,21 @@
 """One virtual machine of a lab: boots it, waits for it, and runs commands there through ssh.
 
-Methods block, except those that may wait for minutes: Ctrl-C could not end them in a thread.
+Methods block, except those that may wait for minutes: Ctrl-C could not end those in a thread.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
+import tempfile
 import time
 from ipaddress import IPv4Address
-
-import psutil
+from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.lab import layout as layouts
-from swarmlet.lab import processes
+from swarmlet.lab import pidfiles, processes
 from swarmlet.lab.layout import Layout, NodeLayout
 from swarmlet.lab.vms import resources, seed
 from swarmlet.lab.vms.qemu import Guest, Qemu
@@ -28,6 +29,7 @@ _TIMEOUT_SECONDS = 180.0
 """For a boot, a command or a shutdown."""
 _CONNECT_TIMEOUT_SECONDS = 5
 _POLL_SECONDS = 0.25
+_CLOCK_ERROR_SECONDS_MAX = 2.0
 
 
 class Machine:
@@ -43,40 +45,38 @@ class Machine:
         self.disk = node.directory / "disk.qcow2"
         self.monitor = node.directory / "monitor.sock"
         self.engine_socket = node.directory / "engine.sock"
+        self.dashboard_socket = node.directory / "dashboard.sock"
         self.control_socket = node.directory / "ssh"
         """Of the forwarder's ssh connection, which commands share."""
         self.destination = f"root@{LOOPBACK}:{node.ssh_port}"
 
     def pids(self) -> frozenset[int]:
         """Its QEMU, if it has power."""
-        return processes.marked(self.node.marker)
+        return pidfiles.find(self._layout.directory, self.node.directory)
+
+    def ssh_pids(self) -> frozenset[int]:
+        """The ssh of the shared connection, if it runs."""
+        return pidfiles.find(self._layout.directory, self.control_socket)
 
     def write_seed(self) -> None:
         """Makes the next boot the first one of a new machine."""
-        seed.write(self._seed, self.node, mac=self._mac, shared=self._shared)
+        seed.write(self._seed, self._layout, self.node, mac=self._mac, shared=self._shared)
 
     def power_on(self, qemu: Qemu) -> None:
-        """Starts its QEMU. Raises FailedPrecondition if one of its ports is taken."""
+        """Starts its QEMU. Raises FailedPrecondition if its port is taken."""
         node = self.node
         resources.require_port(node.ssh_port, f"ssh to {node.name}")
-        if node.dashboard_port:
-            resources.require_port(node.dashboard_port, f"the dashboard of {node.name}")
         switch = Switch(self._layout)
         switch.start(qemu)
         link = switch.plug(node)
-        guest = Guest(
-            node.name, self.disk, self._seed, self._console, self.monitor, link, self._mac, node.ssh_port
-        )
+        files = (self.disk, self._seed, self._console, self.monitor, link)
+        guest = Guest(node.name, *files, self._mac, node.ssh_port, self._layout.memory_mib)
         self._log.unlink(missing_ok=True)
-        environment = layouts.marked_environment(self._layout.directory, node.directory)
-        processes.spawn(qemu.machine_command(guest), log=self._log, environment=environment, group=None)
+        pidfiles.spawn(self._layout.directory, node.directory, qemu.machine_command(guest), log=self._log)
 
     def power_off(self) -> None:
-        """Kills its QEMU, and waits for its end: it holds its ports and its disk longer than its marker."""
-        pids = self.pids()
-        running = [process for process in psutil.process_iter() if process.pid in pids]
+        """Kills its QEMU, and waits for its end."""
         processes.kill_all(self.pids)
-        psutil.wait_procs(running, timeout=processes.KILL_TIMEOUT_SECONDS)
 
     async def await_boot(self) -> None:
         """Returns when systemd has started everything. Raises FailedPrecondition or Unavailable."""
@@ -87,7 +87,7 @@ class Machine:
                 raise FailedPrecondition(
                     f"the QEMU of {self.node.name} has ended{processes.log_end(self._log)}"
                 )
-            done = await asyncio.to_thread(self._ssh, "systemctl is-system-running --wait", left_seconds)
+            done = await self._ssh("systemctl is-system-running --wait", left_seconds)
             # Another status is that of a system with a failed unit, which may not matter.
             if done.returncode != SSH_FAILED:
                 return
@@ -99,9 +99,9 @@ class Machine:
             f"{processes.log_end(self._console)}"
         )
 
-    def run(self, script: str) -> bytes:
+    async def run(self, script: str, *options: str) -> bytes:
         """Runs a script as root, and returns its output. Raises FailedPrecondition if it fails."""
-        done = self._ssh(script, self._timeout_seconds)
+        done = await self._ssh(script, self._timeout_seconds, *options)
         if done.returncode != 0:
             reason = done.stderr.decode(errors="replace").strip() or f"exit status {done.returncode}"
             raise FailedPrecondition(f"a command failed on {self.node.name}: {reason}")
@@ -112,17 +112,36 @@ class Machine:
 
         Raises Unavailable.
         """
-        # The connection may end before the command does.
-        done = await asyncio.to_thread(self._ssh, f"{first} && systemctl poweroff", self._timeout_seconds)
-        deadline = time.monotonic() + self._timeout_seconds
+        deadline, is_accepted = time.monotonic() + self._timeout_seconds, False
         while await asyncio.to_thread(self.pids):
-            if done.returncode not in (0, SSH_FAILED) or time.monotonic() > deadline:
+            if (left_seconds := deadline - time.monotonic()) < 0:
                 raise Unavailable(
                     f"{self.node.name} does not shut down; `swarmlet lab kill {self.node.name}` cuts its "
                     f"power{processes.log_end(self._console)}"
                 )
-            await asyncio.sleep(_POLL_SECONDS)
+            # It may still boot, and the connection may end before the command does.
+            if not is_accepted:
+                is_accepted = not (await self._ssh(f"{first} && systemctl poweroff", left_seconds)).returncode
+            await asyncio.sleep(_POLL_SECONDS * self._layout.slowdown)
         processes.reap()
+
+    async def forward(self, port: int) -> Path:
+        """Returns a socket that the shared connection leads to this TCP port. Raises FailedPrecondition.
+
+        QEMU's own forwarded ports have a backlog of 1, and so delay or reset connections that come together.
+        """
+        path = self.node.directory / f"{port}.sock"
+        await self.run("", "-Oforward", f"-L./{path.name}:{self.node.address}:{port}")
+        return path
+
+    async def correct_clock(self) -> None:
+        """Sets its clock if that differs from this host's, as after a sleep. Raises FailedPrecondition."""
+        before = time.time()
+        shown = float((await self.run("date +%s.%N")).split()[-1])
+        # It was read at some time between these two. A step by the difference loses nothing on its way there.
+        error = shown - min(max(shown, before), time.time())
+        if abs(error) > _CLOCK_ERROR_SECONDS_MAX:
+            await self.run(f"date --set='{-error:+.3f} seconds'")
 
     def ssh_command(self, *options: str) -> list[str]:
         """The command line of ssh, to which a command for the machine's shell may be added."""
@@ -133,11 +152,23 @@ class Machine:
             *(*options, f"root@{LOOPBACK}"),
         ]
 
-    def _ssh(self, script: str, timeout_seconds: float) -> subprocess.CompletedProcess[bytes]:
-        command = [*self.ssh_command(), script]
-        try:
-            return subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, timeout=timeout_seconds, check=False
+    async def _ssh(
+        self, script: str, timeout_seconds: float, *options: str
+    ) -> subprocess.CompletedProcess[bytes]:
+        command = [*self.ssh_command(*options), *filter(None, [script])]
+        # Not pipes: the shared connection would keep them open after the command was killed.
+        with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+            ssh = await asyncio.create_subprocess_exec(
+                *command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors
             )
-        except subprocess.TimeoutExpired:
-            return subprocess.CompletedProcess(command, SSH_FAILED, b"", b"it does not answer")
+            try:
+                status = await asyncio.wait_for(ssh.wait(), timeout_seconds)
+            except TimeoutError:
+                return subprocess.CompletedProcess(command, SSH_FAILED, b"", b"it does not answer")
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    ssh.kill()
+                await ssh.wait()
+            output.seek(0)
+            errors.seek(0)
+            return subprocess.CompletedProcess(command, status, output.read(), errors.read())

@@ -83,5 +83,9 @@ def load(layout: Layout) -> list[Port]:
         return []
 
 
+def forget(layout: Layout) -> None:
+    _path(layout).unlink(missing_ok=True)
+
+
 def _path(layout: Layout) -> Path:
     return layout.directory / layouts.VMS / "ports.json"

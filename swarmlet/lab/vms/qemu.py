@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import grp
 import os
 import platform
 import re
 import shutil
+import stat
 import subprocess
 import sys
 from dataclasses import dataclass, replace
@@ -13,9 +16,10 @@ from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
 
-MEMORY_MIB = 1024
 USER_MAC = "52:54:00:4c:00:01"
 """The same on all machines: each has a user network of its own."""
+USER_HOST = "192.168.76.2"
+"""The address at which a machine reaches this host's 127.0.0.1."""
 IMAGE_TOOL = "qemu-img"
 
 # QEMU's default, 10.0.2.0/24, is also the third network of a swarm.
@@ -52,6 +56,7 @@ class Guest:
     """The socket of its port on the switch."""
     mac: str
     ssh_port: int
+    memory_mib: int
 
 
 @dataclass(frozen=True)
@@ -75,7 +80,7 @@ class Qemu:
         forward = f"hostfwd=tcp:127.0.0.1:{guest.ssh_port}-:22"
         options = [
             ("-name", guest.name),
-            ("-m", str(MEMORY_MIB)),
+            ("-m", str(guest.memory_mib)),
             # One emulated processor needs no atomic operations, and is faster for it.
             ("-smp", "1" if self.is_emulated else "2"),
             ("-drive", f"if=none,id=disk,format=qcow2,discard=unmap,file={_escaped(guest.disk)}"),
@@ -103,7 +108,10 @@ class Qemu:
 
     def switch_command(self, monitor: Path) -> list[str]:
         """The command line of a QEMU without a machine, which only connects network back ends."""
-        return [*self._bare(), "-machine", "none", *_monitor(monitor)]
+        # A hub holds a frame that no other port can take, and never reads from its sender again. This port
+        # takes all frames, so that a machine may boot alone.
+        sink = ("-netdev", "hubport,id=sink,hubid=0")
+        return [*self._bare(), "-machine", "none", *sink, *_monitor(monitor)]
 
     def probe_command(self) -> list[str]:
         """The command line of a machine that never runs, and takes commands on standard input."""
@@ -182,11 +190,20 @@ def _why_not_accelerated(qemu: Qemu) -> str:
         if not _KVM.exists():
             return f"there is no {_KVM}; turn on virtualization in the firmware, or for WSL 2 in Windows"
         if not os.access(_KVM, os.R_OK | os.W_OK):
-            return f"you may not use {_KVM}; on most systems, join the group kvm and log in again"
+            return f"you may not use {_KVM}; {_how_to_get_kvm()}"
     done = _run(qemu.probe_command(), "quit\n")
     if done.returncode == 0:
         return ""
     return f"QEMU cannot use {qemu.accelerator}: {' '.join(done.stderr.split()) or done.returncode}"
+
+
+def _how_to_get_kvm() -> str:
+    device, both = _KVM.stat(), stat.S_IRGRP | stat.S_IWGRP
+    if device.st_gid and device.st_mode & both == both:
+        with contextlib.suppress(KeyError):
+            return f"run `sudo usermod -aG {grp.getgrgid(device.st_gid).gr_name} $USER`, and log in again"
+    # As in a WSL without systemd.
+    return f"run `sudo chown $USER {_KVM}`, now and after every reboot"
 
 
 def _run(command: list[str], typed: str = "") -> subprocess.CompletedProcess[str]:
@@ -200,7 +217,7 @@ def _run(command: list[str], typed: str = "") -> subprocess.CompletedProcess[str
 
 def _monitor(path: Path) -> list[str]:
     listener = f"socket,id=monitor,server=on,wait=off,path={_escaped(path)}"
-    return ["-chardev", listener, "-mon", "chardev=monitor,mode=control"]
+    return ["-chardev", listener, "-qmp", "chardev:monitor"]
 
 
 def _escaped(path: Path) -> str:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shutil
 import socket
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.lab.vms.qemu import MEMORY_MIB
 from swarmlet.util.plurals import counted
 
 LOOPBACK = "127.0.0.1"
@@ -20,6 +20,8 @@ _GIB = 1 << 30
 _CACHE_BYTES = 3 * _GIB
 """The image, and the disk with Swarmlet installed."""
 _MACHINE_BYTES = _GIB
+_MAC_OWN_BYTES = 3 * _GIB
+"""What is left to macOS and the user's programs."""
 _PORT_MAX = 65535
 
 
@@ -33,13 +35,17 @@ def require_ssh() -> str:
     return found
 
 
-def require_memory(machines: int) -> None:
-    """Raises FailedPrecondition unless that many machines fit into the available memory."""
-    needed, available = machines * (MEMORY_MIB << 20), psutil.virtual_memory().available
+def require_memory(machines: int, each_mib: int) -> None:
+    """Raises FailedPrecondition unless that many machines fit into the memory."""
+    needed, memory = machines * (each_mib << 20), psutil.virtual_memory()
+    # macOS keeps little memory free, and compresses what is in use when more is needed.
+    is_mac = sys.platform == "darwin"
+    available = memory.total - _MAC_OWN_BYTES if is_mac else memory.available
     if available < needed:
         raise FailedPrecondition(
             f"not enough memory for {counted(machines, 'virtual machine')}: {_gib(needed)} needed, "
-            f"{_gib(available)} available; close other programs, or make a lab with fewer nodes"
+            f"{_gib(available)} available; {'' if is_mac else 'close other programs, or '}"
+            "make a lab with fewer nodes or less --memory"
         )
 
 

@@ -6,14 +6,16 @@ The lab uses none of the user's own keys or settings, and adds nothing to them.
 from __future__ import annotations
 
 import json
+import re
 import secrets
+import urllib.request
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from swarmlet.lab.layout import NodeLayout
-from swarmlet.lab.vms.qemu import USER_MAC
+from swarmlet.lab.layout import Layout, NodeLayout
+from swarmlet.lab.vms.qemu import USER_HOST, USER_MAC
 from swarmlet.util.files import replace_file
 
 SSH_CONFIG = "ssh_config"
@@ -21,6 +23,8 @@ _USER_KEY, _HOST_KEY = "user_key", "host_key"
 _HOST_ALIAS = "swarmlet-lab"
 _SYSTEMD_SETTINGS = "[Manager]\nDefaultDeviceTimeoutSec=15min\nDefaultTimeoutStartSec=15min\n"
 """Emulated machines that boot together on a busy host may not find their disks in systemd's 90 s."""
+_READ_ENVIRONMENT = "[Service]\nEnvironmentFile=-/etc/environment\n"
+_LOOPBACK_HOST = re.compile(r"^(\w+://(?:.*@)?)(?:localhost|127\.0\.0\.1|\[::1\])(?=[:/]|$)")
 
 
 def write_ssh_files(shared: Path) -> None:
@@ -51,12 +55,27 @@ def ssh_path(path: Path) -> str:
     return json.dumps(str(path).replace("%", "%%"), ensure_ascii=False)
 
 
-def write(directory: Path, node: NodeLayout, *, mac: str, shared: Path) -> None:
+def proxy_variables(layout: Layout) -> dict[str, str]:
+    """This host's proxies, as a machine reaches them: from the environment, or from a Mac's settings."""
+    proxies = urllib.request.getproxies()
+    found = {
+        f"{scheme}_proxy": _LOOPBACK_HOST.sub(rf"\g<1>{USER_HOST}", url if "://" in url else f"http://{url}")
+        for scheme in ("http", "https")
+        if (url := proxies.get(scheme))
+    }
+    if found:
+        direct = ["localhost", "127.0.0.1", *(node.address for node in layout.nodes), proxies.get("no", "")]
+        found["no_proxy"] = "*" if direct[-1] == "*" else ",".join(filter(None, direct))
+    return found | {name.upper(): value for name, value in found.items()}
+
+
+def write(directory: Path, layout: Layout, node: NodeLayout, *, mac: str, shared: Path) -> None:
     """Writes the files of cloud-init's data source NoCloud, for a machine that it has not seen before."""
     flags = f"--advertise-addr {node.address} --acme-directory none"
     if node.dashboard_port:
         # The same port as on the host, so that the link of `swarmlet dashboard` works there.
         flags += f" --dashboard-addr 127.0.0.1:{node.dashboard_port}"
+    environment = "".join(f'{name}="{value}"\n' for name, value in proxy_variables(layout).items())
     user_data = {
         "users": [],
         "disable_root": False,
@@ -71,6 +90,12 @@ def write(directory: Path, node: NodeLayout, *, mac: str, shared: Path) -> None:
             # Logins would wait for a neighbour to answer for the client's name.
             {"path": "/etc/systemd/resolved.conf.d/lab.conf", "content": "[Resolve]\nLLMNR=no\n"},
             {"path": "/etc/systemd/system.conf.d/lab.conf", "content": _SYSTEMD_SETTINGS},
+            # For logins, and so for apt and pip. Also without a proxy: the disk may have an earlier lab's.
+            {"path": "/etc/environment", "content": environment},
+            {"path": "/etc/systemd/system/docker.service.d/lab.conf", "content": _READ_ENVIRONMENT},
+            {"path": "/etc/systemd/system/swarmlet.service.d/lab.conf", "content": _READ_ENVIRONMENT},
+            # Unattended upgrades would hold apt's lock, and restart the engine under the user's tasks.
+            {"path": "/etc/apt/apt.conf.d/99lab", "content": 'APT::Periodic::Enable "0";\n'},
         ],
     }
     meta_data = {"instance-id": f"lab-{secrets.token_hex(8)}", "local-hostname": node.name}

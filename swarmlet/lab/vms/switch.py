@@ -11,7 +11,7 @@ from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.lab import layout as layouts
-from swarmlet.lab import processes
+from swarmlet.lab import pidfiles, processes
 from swarmlet.lab.layout import Layout, NodeLayout
 from swarmlet.lab.vms import monitor
 from swarmlet.lab.vms.qemu import Qemu
@@ -35,9 +35,8 @@ class Switch:
         if self._is_running():
             return
         log = self._name.with_suffix(".log")
-        environment = layouts.marked_environment(self._layout.directory, self._name)
-        process = processes.spawn(
-            qemu.switch_command(self._monitor), log=log, environment=environment, group=None
+        process = pidfiles.spawn(
+            self._layout.directory, self._name, qemu.switch_command(self._monitor), log=log
         )
         deadline = time.monotonic() + _START_TIMEOUT_SECONDS
         while process.poll() is None and time.monotonic() < deadline:
@@ -86,7 +85,7 @@ class Switch:
 
     def update_link(self, node: NodeLayout) -> None:
         """Connects the machine, unless it is cut or frozen."""
-        is_frozen = any(map(processes.is_stopped, processes.marked(node.marker)))
+        is_frozen = any(map(processes.is_stopped, pidfiles.find(self._layout.directory, node.directory)))
         self._set_link(node, is_up=not is_frozen and node.name not in self.cut_nodes())
 
     def _set_link(self, node: NodeLayout, *, is_up: bool) -> None:
@@ -97,4 +96,4 @@ class Switch:
                 monitor.execute(self._monitor, "set_link", {"name": node.name, "up": is_up})
 
     def _is_running(self) -> bool:
-        return bool(processes.marked(layouts.node_marker(self._name)))
+        return bool(pidfiles.find(self._layout.directory, self._name))

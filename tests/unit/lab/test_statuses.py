@@ -29,3 +29,29 @@ async def test_a_dead_node_does_not_lead(tmp_path: Path, monkeypatch: pytest.Mon
     assert [status.name for status in await lab.statuses() if status.leader] == []
     with pytest.raises(Unavailable, match="no leader right now"):
         await lab.leader()
+
+
+@pytest.mark.parametrize(
+    ("leaders", "cut", "best"),
+    [
+        (["", "3", "3"], "", "manager2"),
+        (["1", "3", "3"], "manager1", "manager2"),
+        ([None, "1", "3"], "", "manager3"),
+        (["", "", None], "manager1", "manager2"),
+    ],
+)
+async def test_the_best_manager_has_a_leader_that_lives(tmp_path, monkeypatch, leaders, cut, best):
+    """`leaders` are the ids that each manager names; None for a dead manager."""
+    plan = layout.plan(tmp_path, managers=3, workers=0, runtime="process")
+    for node in plan.nodes:
+        node.node_id = node.name[-1]
+    lab, named = Lab(plan), {node.name: leader for node, leader in zip(plan.nodes, leaders, strict=True)}
+
+    async def info_of(node):
+        return pb.SwarmInfoResponse(leader_id=named[node.name])
+
+    monkeypatch.setattr(lab, "_live", lambda: {name for name in named if named[name] is not None})
+    monkeypatch.setattr(lab, "cut_nodes", lambda: {cut})
+    monkeypatch.setattr(lab, "info_of", info_of)
+
+    assert (await lab.best_manager()).name == best

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import CliRunner
@@ -18,7 +19,7 @@ def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     layout = SimpleNamespace(
         managers=[node], nodes=[node], directory=tmp_path, runtime="docker", hosts=False, vms=False
     )
-    lab = SimpleNamespace(layout=layout, live_managers=lambda: [node])
+    lab = SimpleNamespace(layout=layout, best_manager=AsyncMock(return_value=node))
 
     async def up(*_: object, **__: object) -> SimpleNamespace:
         return lab
@@ -54,3 +55,18 @@ def test_a_lab_whose_nodes_share_an_engine_says_that_it_runs_no_stacks(made: Sim
 
     assert "`swarmlet lab up --hosts` makes nodes that run stacks" in shared.stdout
     assert "run stacks" not in hosts.stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("up --memory 2g", "add --vms"),
+        ("up --vms --memory 1024", "at least 512m"),
+        ("demo --vms --memory much", "such as 768m or 2g"),
+        ("start --address 127.0.0.9", "name it"),
+    ],
+)
+def test_options_that_cannot_apply_are_refused(made: SimpleNamespace, words: str, message: str) -> None:
+    result = CliRunner().invoke(cli.lab, words.split())
+
+    assert result.exit_code == 2 and message in result.stderr

@@ -4,6 +4,7 @@ import hashlib
 import http.server
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,7 +26,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         elif (body := self.server.files.get(self.path)) is None:
             self.send_error(404)
         else:
-            self.send_response(200)
+            start = int(self.headers.get("Range", "bytes=0-")[6:-1]) if self.server.resumes else 0
+            body = body[start:]
+            self.send_response(206 if start else 200)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body[: self.server.bytes_max])
@@ -37,10 +40,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
 @pytest.fixture
 def server(monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(download, "_RETRY_SECONDS", (0, 0, 0))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as made:
         sums = f"{'0' * 128}  other-{NAME}\n{hashlib.sha512(IMAGE).hexdigest()}  {NAME}\n"
         made.files = {f"/mirror/{NAME}": IMAGE, "/latest/SHA512SUMS": sums.encode()}
-        made.requested, made.bytes_max = [], None
+        made.requested, made.bytes_max, made.resumes = [], None, False
         made.url = f"http://127.0.0.1:{made.server_port}/latest/{NAME}"
         threading.Thread(target=made.serve_forever, args=(0.01,)).start()
         yield made
@@ -82,6 +86,21 @@ def test_a_broken_download_leaves_nothing_and_can_be_repeated(server, tmp_path, 
 
     assert list(tmp_path.iterdir()) == []
     server.files, server.bytes_max = files, None
+    assert download.fetch(server.url, tmp_path).read_bytes() == IMAGE
+
+
+def test_a_transfer_that_breaks_is_continued(server, tmp_path):
+    server.bytes_max, server.resumes = 600_000, True
+
+    assert download.fetch(server.url, tmp_path).read_bytes() == IMAGE
+
+
+@pytest.mark.parametrize("first", [IMAGE[::-1], None], ids=["replaced meanwhile", "not on the mirror yet"])
+def test_a_download_that_fails_once_is_repeated(server, tmp_path, monkeypatch, first):
+    server.files[f"/mirror/{NAME}"], server.resumes = first, True
+    mended = SimpleNamespace(sleep=lambda _: server.files.update({f"/mirror/{NAME}": IMAGE}))
+    monkeypatch.setattr(download, "time", mended)
+
     assert download.fetch(server.url, tmp_path).read_bytes() == IMAGE
 
 

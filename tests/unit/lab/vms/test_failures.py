@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import pty
 import shutil
 import signal
 import socket
@@ -15,7 +16,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.lab import cluster, example, processes
+from swarmlet.lab import cluster, example, layout, processes
 from swarmlet.lab.vms import create, demo, disks, machine, resources
 from swarmlet.lab.vms.cluster import VmLab
 from tests.freeport import free_port
@@ -55,6 +56,15 @@ def test_too_little_memory(up, monkeypatch):
     up(FailedPrecondition, "memory for 3 virtual machines: 3.0 GiB needed, 2.0 GiB available", managers=3)
 
 
+def test_a_mac_is_judged_by_all_of_its_memory(monkeypatch):
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=8 << 30, available=1 << 30))
+    monkeypatch.setattr(resources, "sys", SimpleNamespace(platform="darwin"))
+
+    resources.require_memory(3, 1024)
+    with pytest.raises(FailedPrecondition, match=r"6.0 GiB needed, 5.0 GiB available.* less --memory"):
+        resources.require_memory(3, 2048)
+
+
 def test_too_little_disk_space(up, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 30))
 
@@ -91,12 +101,12 @@ def test_a_qemu_that_ends_is_quoted(up, monkeypatch):
 
 @pytest.mark.parametrize("has_proc", [True, False], ids=["Linux", "as on a Mac"])
 def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
-    monkeypatch.setattr(processes, "_HAS_PROC", has_proc)
+    monkeypatch.setattr(processes, "HAS_PROC", has_proc)
     monkeypatch.setattr(machine, "_TIMEOUT_SECONDS", 0.2)
 
     up(Unavailable, "manager1 has not booted after 2 s")
 
-    # A killed process loses its marker a moment before it has ended.
+    # A killed process loses its lock a moment before it has ended.
     machines = [child for child in psutil.Process().children() if child.name().startswith("qemu")]
     assert psutil.wait_procs(machines, timeout=60)[1] == []
 
@@ -149,14 +159,31 @@ def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(pl
     assert commands == ["node add --role", "node demote unfinished", "node rm --force", "node add --role"]
 
 
-def test_ctrl_c_while_a_machine_boots(place, empty_image):
-    words = ["lab", "up", "--vms", "--managers=1", f"--image={empty_image}", f"--dir={place}"]
-    command = [sys.executable, "-c", ANNOUNCING_LAB, *words]
+def lab_up(place, image):
+    words = ["lab", "up", "--vms", "--managers=1", "--memory=512m", f"--image={image}", f"--dir={place}"]
+    return [sys.executable, "-c", ANNOUNCING_LAB, *words]
+
+
+def test_a_terminal_is_asked_before_emulation(place, empty_image):
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, b"\n")
+
+    status = subprocess.call(lab_up(place, empty_image), stdin=terminal, stdout=terminal, stderr=terminal)
+
+    os.close(terminal)
+    with os.fdopen(keyboard, "rb", buffering=0) as screen:
+        assert b"about half an hour. Go on?" in screen.read(4096)
+    assert status == 1 and not place.exists()
+
+
+@pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
+def test_ctrl_c_or_sigterm_while_a_machine_boots(place, empty_image, send, number):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, start_new_session=True, **pipes) as lab:
+    with subprocess.Popen(lab_up(place, empty_image), start_new_session=True, **pipes) as lab:
         assert lab.stdout.readline() == "booting\n", lab.stderr.read()
-        assert [trace for trace in cluster.traces(place) if trace.startswith("process")]
-        os.killpg(lab.pid, signal.SIGINT)
+        (pid,) = VmLab(layout.load(place)).machine("manager1").pids()
+        assert "-m 512 " in " ".join(psutil.Process(pid).cmdline())
+        send(lab.pid, number)
         said = lab.stderr.read().splitlines()
 
     assert lab.returncode == 130

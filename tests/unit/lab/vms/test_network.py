@@ -2,15 +2,18 @@
 
 import asyncio
 import contextlib
+import fcntl
 import itertools
 import select
 import socket
+import termios
+from pathlib import Path
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.lab import layout, processes
-from swarmlet.lab.vms import ports, switch
+from swarmlet.lab import layout, pidfiles
+from swarmlet.lab.vms import ports, seed, switch
 from swarmlet.lab.vms.cluster import VmLab
 from swarmlet.lab.vms.forwarder import Balancer
 from tests.freeport import free_port
@@ -47,10 +50,23 @@ MARKS = itertools.count()
 def plan(real_qemu, place):
     """Of a lab whose switch runs."""
     made = layout.plan(place, managers=3, workers=0, runtime="docker", network=switch.NETWORK)
-    for directory in (place / layout.VMS, *(node.directory for node in made.nodes)):
+    for directory in (pidfiles.directory(place), *(node.directory for node in made.nodes)):
         directory.mkdir(parents=True)
     switch.Switch(made).start(real_qemu)
     return made
+
+
+def test_a_machine_that_has_spoken_alone_is_heard_by_those_that_boot_later(plan):
+    hub = switch.Switch(plan)
+    one = Wire(hub.plug(plan.nodes[0]))
+    one.send("alone")
+    # Until the switch has read it.
+    while fcntl.ioctl(one.socket, termios.TIOCOUTQ, bytes(4)) != bytes(4):
+        pass
+
+    two = Wire(hub.plug(plan.nodes[1]))
+
+    assert two.hears_from(one) == []
 
 
 def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(plan):
@@ -75,8 +91,7 @@ async def test_a_paused_machine_does_not_hold_up_the_frames_of_the_others(plan):
     hub, lab, node = switch.Switch(plan), VmLab(plan), plan.nodes[2]
     one, two, three = (Wire(hub.plug(each)) for each in plan.nodes)
     two.hears_from(one), three.hears_from(one)
-    environment = layout.marked_environment(plan.directory, node.directory)
-    processes.spawn(["sleep", "600"], log=node.directory / "log", environment=environment, group=None)
+    pidfiles.spawn(plan.directory, node.directory, ["sleep", "600"], log=node.directory / "log")
 
     await lab.pause(node.name)
     await lab.heal(node.name)
@@ -90,7 +105,8 @@ async def test_a_paused_machine_does_not_hold_up_the_frames_of_the_others(plan):
 
 
 @pytest.fixture
-async def backends():
+async def backends(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("b")
     async with contextlib.AsyncExitStack() as stack:
 
         async def start(name):
@@ -98,8 +114,8 @@ async def backends():
                 writer.write(name.encode() + await reader.read())
                 writer.close()
 
-            server = await stack.enter_async_context(await asyncio.start_server(answer, "127.0.0.1", 0))
-            return server.sockets[0].getsockname()[1]
+            await stack.enter_async_context(await asyncio.start_unix_server(answer, directory / name))
+            return directory / name
 
         yield start
 
@@ -112,10 +128,10 @@ async def ask(port):
         return (await reader.read()).decode()
 
 
-async def test_connections_go_to_the_nodes_in_turn_and_skip_one_without_power(backends):
+async def test_connections_go_to_the_nodes_in_turn_and_skip_one_without_power(backends, tmp_path):
     balancer, port = Balancer(), free_port()
 
-    assert await balancer.serve({port: [await backends("a"), await backends("b"), free_port()]}) == {}
+    assert await balancer.serve({port: [await backends("a"), await backends("b"), tmp_path / "off"]}) == {}
 
     assert [await ask(port) for _ in range(4)] == ["a?", "b?", "a?", "a?"]
     await balancer.serve({})
@@ -136,6 +152,25 @@ async def test_a_taken_port_is_reported_and_served_once_it_is_free(backends):
     assert await balancer.serve(desired) == {}
     assert await ask(port) == "a?"
     await balancer.serve({})
+
+
+@pytest.mark.parametrize(
+    ("of_host", "of_machine"),
+    [
+        ("http://proxy.example:3128", "http://proxy.example:3128"),
+        ("http://ann:secret@localhost:3128/", "http://ann:secret@192.168.76.2:3128/"),
+        ("127.0.0.1:8118", "http://192.168.76.2:8118"),
+        ("http://localhost.example", "http://localhost.example"),
+    ],
+)
+def test_a_machine_gets_the_hosts_proxy_but_not_for_other_machines(monkeypatch, of_host, of_machine):
+    plan = layout.plan(Path("/lab"), managers=2, workers=0, runtime="docker", network=switch.NETWORK)
+    monkeypatch.setattr(seed.urllib.request, "getproxies", lambda: {"https": of_host, "no": ".corp"})
+
+    found = seed.proxy_variables(plan)
+
+    assert found["https_proxy"] == found["HTTPS_PROXY"] == of_machine
+    assert found["no_proxy"] == "localhost,127.0.0.1,192.168.77.1,192.168.77.2,.corp"
 
 
 def a_service(name, *configs):

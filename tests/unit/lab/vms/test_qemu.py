@@ -1,5 +1,7 @@
 """QEMU's command line for each kind of host. The hosts are pretended, with scripts in place of QEMU."""
 
+import grp
+import os
 import platform
 import sys
 from pathlib import Path
@@ -14,6 +16,7 @@ GUEST = qemu.Guest(
     *(Path("/a,b", name) for name in ("disk", "seed", "console", "monitor", "link")),
     "52:54:0:0:0:1",
     2201,
+    768,
 )
 HOMEBREW_FIRMWARE = "share/qemu/edk2-aarch64-code.fd"
 DEBIAN_FIRMWARE = "share/AAVMF/AAVMF_CODE.fd"
@@ -89,6 +92,7 @@ def test_a_machine_listens_only_on_loopback_and_asks_no_cloud_for_its_settings(h
         "user,id=user,ipv6=off,net=192.168.76.0/24,hostfwd=tcp:127.0.0.1:2201-:22",
         "stream,id=lab,server=off,addr.type=unix,addr.path=/a,,b/link",
     ]
+    assert values(command, "-m") == ["768"]
     assert values(command, "-display") == ["none"]
     assert values(command, "-smbios") == ["type=1,serial=ds=nocloud"]
 
@@ -97,7 +101,12 @@ def test_without_kvm_it_emulates_and_says_what_to_do(host, tmp_path, monkeypatch
     host("linux", "x86_64")
     with monkeypatch.context() as denied:
         denied.setattr(qemu.os, "access", lambda path, _: path != tmp_path / "kvm")
-        assert "join the group kvm" in qemu.find().why_emulated
+        (tmp_path / "kvm").chmod(0o600)
+        assert "run `sudo chown $USER " in qemu.find().why_emulated
+        group = os.getgid() or 1
+        os.chown(tmp_path / "kvm", -1, group)
+        (tmp_path / "kvm").chmod(0o660)
+        assert f"`sudo usermod -aG {grp.getgrgid(group).gr_name} $USER`" in qemu.find().why_emulated
 
     (tmp_path / "kvm").unlink()
     assert "turn on virtualization" in qemu.find().why_emulated
