@@ -279,7 +279,8 @@ def start(node: str | None, address: str, directory: Path | None) -> None:
         asyncio.run(_start_and_wait(made, node, address))
         return
     ready = asyncio.run(power.start(made))
-    click.echo(f"{counted(len(ready), 'node')} ready in {time.monotonic() - began:.1f} s")
+    click.echo(f"{counted(len(ready), 'node')} ready in {time.monotonic() - began:.1f} s\n")
+    click.echo(f'Type next:\n  eval "$(swarmlet lab env{_dir_option(made, directory)})"')
     for name in (each.name for each in made.layout.nodes if each.name not in ready):
         click.echo(f"{name} is still cut off; `swarmlet lab heal {name}` connects it", err=True)
 
@@ -453,6 +454,10 @@ def _known(made: AnyLab, names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
+def _dir_option(made: AnyLab, directory: Path | None) -> str:
+    return f" --dir {shlex.quote(str(made.layout.directory))}" if directory else ""
+
+
 def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> None:
     from swarmlet.lab.example import PUBLISHED_PORT, suggestion
 
@@ -461,7 +466,7 @@ def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> N
     size = counted(managers, "manager")
     if workers:
         size += f", {counted(workers, 'worker')}"
-    option = f" --dir {shlex.quote(str(made.layout.directory))}" if directory else ""
+    option = _dir_option(made, directory)
     click.echo(f"{size} ready in {seconds:.1f} s ({made.layout.runtime} runtime, {made.layout.directory})\n")
     address, port = made.layout.nodes[-1].address, PUBLISHED_PORT
     if made.layout.vms:

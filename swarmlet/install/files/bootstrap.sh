@@ -332,7 +332,10 @@ activate() {
     done
   fi
   output=$("$base/current/bin/swarmlet" system install "$@")
-  case "$output" in "Nothing to change"*) ;; *) report changed yes ;; esac
+  case "$output" in "Nothing to change"*) return ;; esac
+  # What the daemon has just compiled must not be cut short by a power failure.
+  sync -f "$base"
+  report changed yes
 }
 
 # A host that is a container has the boot id of another's kernel, but a first process of its own.

@@ -43,7 +43,6 @@ class Machine:
         self._mac = f"52:54:{IPv4Address(node.address).packed.hex(':')}"
         self.node = node
         self.disk = node.directory / "disk.qcow2"
-        self.monitor = node.directory / "monitor.sock"
         self.engine_socket = node.directory / "engine.sock"
         self.dashboard_socket = node.directory / "dashboard.sock"
         self.control_socket = node.directory / "ssh"
@@ -69,7 +68,7 @@ class Machine:
         switch = Switch(self._layout)
         switch.start(qemu)
         link = switch.plug(node)
-        files = (self.disk, self._seed, self._console, self.monitor, link)
+        files = (self.disk, self._seed, self._console, link)
         guest = Guest(node.name, *files, self._mac, node.ssh_port, self._layout.memory_mib)
         self._log.unlink(missing_ok=True)
         pidfiles.spawn(self._layout.directory, node.directory, qemu.machine_command(guest), log=self._log)

@@ -51,7 +51,6 @@ class Guest:
     seed: Path
     """The directory with cloud-init's files."""
     console: Path
-    monitor: Path
     link: Path
     """The socket of its port on the switch."""
     mac: str
@@ -104,14 +103,15 @@ class Qemu:
             # The boot loader of Debian's image expects a screen when a BIOS starts it.
             options.append(("-device", "VGA"))
         words = [word for option in options for word in option]
-        return [*self._bare(), *self._hardware(), *words, *_monitor(guest.monitor)]
+        return [*self._bare(), *self._hardware(), *words]
 
     def switch_command(self, monitor: Path) -> list[str]:
         """The command line of a QEMU without a machine, which only connects network back ends."""
         # A hub holds a frame that no other port can take, and never reads from its sender again. This port
         # takes all frames, so that a machine may boot alone.
         sink = ("-netdev", "hubport,id=sink,hubid=0")
-        return [*self._bare(), "-machine", "none", *sink, *_monitor(monitor)]
+        listener = f"socket,id=monitor,server=on,wait=off,path={_escaped(monitor)}"
+        return [*self._bare(), "-machine", "none", *sink, "-chardev", listener, "-qmp", "chardev:monitor"]
 
     def probe_command(self) -> list[str]:
         """The command line of a machine that never runs, and takes commands on standard input."""
@@ -213,11 +213,6 @@ def _run(command: list[str], typed: str = "") -> subprocess.CompletedProcess[str
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return subprocess.CompletedProcess(command, 1, "", str(error))
-
-
-def _monitor(path: Path) -> list[str]:
-    listener = f"socket,id=monitor,server=on,wait=off,path={_escaped(path)}"
-    return ["-chardev", listener, "-qmp", "chardev:monitor"]
 
 
 def _escaped(path: Path) -> str:

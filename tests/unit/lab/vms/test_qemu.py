@@ -13,7 +13,7 @@ from swarmlet.lab.vms import download, qemu
 
 GUEST = qemu.Guest(
     "manager1",
-    *(Path("/a,b", name) for name in ("disk", "seed", "console", "monitor", "link")),
+    *(Path("/a,b", name) for name in ("disk", "seed", "console", "link")),
     "52:54:0:0:0:1",
     2201,
     768,
