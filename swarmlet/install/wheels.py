@@ -23,6 +23,9 @@ from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 from swarmlet import version
 from swarmlet.api.errors import FailedPrecondition
 
+FASTER_IF_COMPILED: Final = ("aiohttp", "frozenlist", "multidict", "propcache", "protobuf", "yarl")
+"""This computer may have them as plain Python, while an index has compiled wheels for the host."""
+
 _PACKAGE = Path(__file__).parents[1]
 _OF_THIS_INSTALLATION = ("INSTALLER", "REQUESTED", "direct_url.json")
 _PURE: Final = "py3-none-any"

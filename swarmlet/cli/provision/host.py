@@ -210,7 +210,6 @@ class Host:
             prepared = self._run("prepare", _release().name)
             if "complete" not in prepared:
                 self.say(f"installing Swarmlet {version.current()}")
-                self._upload([_release().wheel])
                 self._unpack(prepared)
 
     def activate(self, *, kernel_settings: bool = True) -> None:
@@ -261,12 +260,18 @@ class Host:
         """Installs the tested versions of the dependencies; if no index has them, this computer's."""
         tags = prepared["tags"].split()
         tested = wheels.tested_versions(prepared["python_version"], prepared["machine"])
-        if len(wheels.copyable(tested, tags)) == len(tested):
-            # If this computer's files cannot be read, the host's index may still have the packages.
-            with suppress(OSError):
-                self._send(tested, tags)
+        copies = {name: tested[name] for name in wheels.copyable(tested, tags)}
+        # If this computer's files cannot be read, the host's index may still have the packages.
+        with suppress(OSError):
+            if copies == tested:
+                self._send(copies, tags)
+                self._upload([_release().wheel])
                 self._run("extract", _release().name, _release().wheel.name)
                 return
+            if copies := {name: copies[name] for name in copies if name not in wheels.FASTER_IF_COMPILED}:
+                self._send(copies, tags)
+                self._run("extract", _release().name)
+        self._upload([_release().wheel])
         if not (failures := self._try_versions(tested, tags)):
             return
         own = wheels.installed_versions()

@@ -196,17 +196,19 @@ unpack() {
   finish_release
 }
 
-# RELEASE WHEEL: the same, if all other wheels are copies of what pip has installed on the caller's computer, in
-# the tested versions. Nothing is left to resolve then, and pip would take five times as long.
+# RELEASE [WHEEL]: installs the wheels that are there. They are copies of what pip has installed on the caller's
+# computer, in the tested versions: nothing is left to resolve, and pip would take five times as long.
+# With WHEEL, which is Swarmlet's own, they are all that it needs, and `unpack` does not follow.
 extract() {
   lock
-  release=$base/releases/$1 wheel=$2
+  release=$base/releases/$1 wheel=${2:-}
   quietly "$release/bin/python" -I - "$release"/wheels/*.whl <<'END'
 import sys, sysconfig, zipfile
 
 for wheel in sys.argv[1:]:
     zipfile.ZipFile(wheel).extractall(sysconfig.get_path("purelib"))
 END
+  [ -n "$wheel" ] || return 0
   write_program "$release" swarmlet 'from swarmlet.__main__ import main; main()'
   compile_code
   finish_release

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import time
+from http import HTTPStatus
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote, urljoin, urlsplit
 
@@ -91,7 +92,7 @@ def _may_pass(error: requests.RequestException | Unavailable) -> bool:
     """Whether another attempt may succeed."""
     if isinstance(error, requests.HTTPError) and error.response is not None:
         # Debian's server redirects to mirrors, and one may not have a new image yet.
-        return error.response.status_code >= requests.codes.server_error or bool(error.response.history)
+        return error.response.status_code >= HTTPStatus.INTERNAL_SERVER_ERROR or bool(error.response.history)
     return not isinstance(error, ValueError)  # an invalid URL
 
 

@@ -8,15 +8,12 @@ import pytest
 
 from swarmlet import install
 
-WHEEL = {
-    "swarmlet/__init__.py": "",
+SWARMLET = {
+    "swarmlet/__init__.py": "import copied",
     "swarmlet/__main__.py": "def main(): print('it runs')",
     "swarmlet/unused.py": "",
     "swarmlet/install/files/requirements.txt": "",
-    "swarmlet-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: swarmlet\nVersion: 1\n",
-    "swarmlet-1.dist-info/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     "swarmlet-1.dist-info/entry_points.txt": "[console_scripts]\nswarmlet = swarmlet.__main__:main\n",
-    "swarmlet-1.dist-info/RECORD": "",
 }
 # As Debian's says it.
 APT_WITHOUT_INTERNET = """#!/bin/sh
@@ -36,21 +33,34 @@ def step(tmp_path):
     )
 
 
-@pytest.mark.parametrize("words", [["extract"], ["unpack", "--no-index"]], ids=lambda words: words[0])
-def test_a_release_starts_is_compiled_and_has_pip(step, tmp_path, words):
-    release, name = tmp_path / "releases/1", "swarmlet-1-py3-none-any.whl"
-    assert " py3-none-any" in step("prepare", "1").stdout
-    (release / "wheels/constraints.txt").touch()
-    with zipfile.ZipFile(release / "wheels" / name, "w") as wheel:
-        for path, text in WHEEL.items():
+def write_wheel(folder, name, files, needs=""):
+    info = {
+        "METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n{needs}",
+        "WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        "RECORD": "",
+    }
+    with zipfile.ZipFile(folder / f"{name}-1-py3-none-any.whl", "w") as wheel:
+        for path, text in (files | {f"{name}-1.dist-info/{each}": info[each] for each in info}).items():
             wheel.writestr(path, text)
 
-    done = step(words[0], "1", name, *words[1:])
+
+@pytest.mark.parametrize("has_all", [True, False], ids=["all copied", "the rest by pip"])
+def test_a_release_starts_is_compiled_and_has_pip(step, tmp_path, has_all):
+    release, name = tmp_path / "releases/1", "swarmlet-1-py3-none-any.whl"
+    assert " py3-none-any" in step("prepare", "1").stdout
+    write_wheel(release / "wheels", "copied", {"copied.py": ""})
+    if not has_all:
+        assert step("extract", "1").returncode == 0 and not (release / "complete").exists()
+        (release / "wheels/copied-1-py3-none-any.whl").unlink()
+        (release / "wheels/constraints.txt").write_text("copied==1\n")
+    write_wheel(release / "wheels", "swarmlet", SWARMLET, "Requires-Dist: copied\n")
+
+    done = step("extract", "1", name) if has_all else step("unpack", "1", name, "--no-index")
 
     assert done.returncode == 0, done.stderr
     assert subprocess.check_output([release / "bin/swarmlet"]) == b"it runs\n"
     assert list(release.glob("lib/*/site-packages/swarmlet/__pycache__/unused.*.pyc"))
-    assert subprocess.check_output([release / "bin/pip", "freeze"]).startswith(b"swarmlet")
+    assert subprocess.check_output([release / "bin/pip", "freeze"]).startswith(b"copied==1\nswarmlet")
     assert (release / "source" / name).exists() and "complete=yes" in step("prepare", "1").stdout
 
 
