@@ -19,6 +19,14 @@ CANNOT_ROLL_BACK = "It cannot be rolled back"
 """In the message of a paused update. Released commands look for these words: do not change them."""
 
 
+def is_rolling_back(service: pb.Service) -> bool:
+    """Whether a rollback is still rolling out. Asking for one again then changes nothing.
+
+    Its previous spec is the one that it leads away from, so a repeated command would bring that back.
+    """
+    return service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
+
+
 def cannot_roll_back(status: pb.UpdateStatus) -> bool:
     """Whether a paused update's automatic rollback was refused. Releases up to 0.5 only say it in words."""
     return status.cannot_roll_back or "It cannot be rolled back" in status.message

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.updatestate import ROLLED_BACK, is_rolling_back
 from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
 from swarmlet.rules.writers import rollout_configs, stop_first_flags
@@ -22,11 +23,12 @@ def rollback_target(
 ) -> tuple[pb.ServiceSpec | None, list[str]]:
     """Returns the spec of a revision, or else the previous one, and what users would not expect of it.
 
-    The spec is None if there is none; the rollback itself then says why.
+    The spec is None if there is none, or if a rollback is under way. The rollback itself then says so.
     """
     present, name = service.spec, service.spec.name
     if number is None:
-        earlier = service.previous_spec if service.HasField("previous_spec") else None
+        has_earlier = service.HasField("previous_spec") and not is_rolling_back(service)
+        earlier = service.previous_spec if has_earlier else None
     else:
         earlier = next((each.spec for each in revisions if each.number == number), None)
     if earlier is None:
@@ -52,7 +54,7 @@ def rollback_target(
         notes.append(f"service {name} keeps its present backup settings")
     if spec.disruption_budget != earlier.disruption_budget:
         notes.append(f"service {name} keeps its present --max-unavailable")
-    if number is None and service.update_status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
+    if number is None and service.update_status.state in ROLLED_BACK:
         notes.append(
             f'the last change of {name} was a rollback, which this one undoes. "swarmlet service history '
             f'{name}" lists earlier versions'

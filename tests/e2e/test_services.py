@@ -8,6 +8,7 @@ import os
 import pty
 import signal
 import subprocess
+import sys
 import termios
 
 from swarmlet.lab import cluster, processes
@@ -176,3 +177,31 @@ def test_forty_columns_are_enough(calm: Commands) -> None:
 
         assert "Traceback" not in shown
         assert "narrow" in shown or "converged" in shown
+
+
+def test_an_interrupted_rollback_is_waited_for_when_it_is_asked_for_again(calm: Commands) -> None:
+    def images():
+        return sorted(task["Image"] for task in calm.tasks("again"))
+
+    def start_rollback():
+        command = [sys.executable, "-m", "swarmlet", "-H", calm.host, "service", "rollback", "again"]
+        return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+
+    slow = ("--rollback-delay", "1h", "--rollback-monitor", "500ms")
+    calm.create("again", *slow, "good:1", "sleep", "3600", replicas=2)
+    calm.swarmlet("service", "update", "--no-resolve-image", "--image", "bad:2", "again")
+    with contextlib.ExitStack() as commands:
+        first = commands.enter_context(start_rollback())
+        commands.callback(first.kill)
+        calm.until(lambda: images() == ["bad:2", "good:1"], "half of the rollback")
+        first.send_signal(signal.SIGINT)
+        assert first.wait(60) == 130
+
+        second = commands.enter_context(start_rollback())
+        commands.callback(second.kill)
+        assert "is being rolled back already" in second.stderr.readline()
+        assert second.poll() is None
+        calm.swarmlet("service", "update", "--detach", "--rollback-delay", "0s", "again")
+
+        assert second.wait(60) == 0, second.stderr.read()
+    assert images() == ["good:1", "good:1"]

@@ -18,7 +18,7 @@ from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.updatestate import PAUSED, UPDATING
+from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name
@@ -163,7 +163,7 @@ class Services(ControlBase):
             elif request.promote:
                 changed = self._promoted(current)
             elif is_rollback:
-                changed = self._rolled_back(view, current)
+                changed = current if is_rolling_back(current) else self._rolled_back(view, current)
             else:
                 changed = with_spec(current, updated_spec(view, current, request.spec))
                 if view.feature_level < DEFERRED_DATA_LEVEL and _completes_data_update(current, changed):
@@ -190,6 +190,12 @@ class Services(ControlBase):
         if not is_rollback:
             before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
             warnings += volume_warnings(before, after)
+        elif request.rollback == ROLLBACK_PREVIOUS and is_rolling_back(requested_for):
+            name = service.spec.name
+            warnings.append(
+                f"service {name} is being rolled back already, and that goes on. "
+                f'"swarmlet service rollback --to N {name}" goes to another revision'
+            )
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
 
     def _warnings(self, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:

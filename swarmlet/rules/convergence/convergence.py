@@ -301,9 +301,10 @@ class Convergence:
     def _check_rollout(self, service: pb.Service) -> None:
         status = service.update_status
         self._has_rolled |= status.state in ROLLING and service.gate.stage != pb.ROLLOUT_STAGE_PRE_START
-        was_rolled_back = (
-            status.state in ROLLED_BACK and service.spec_version.index > self._change.spec_version.index
-        )
+        is_later = service.spec_version.index > self._change.spec_version.index
+        before = self._change.update_status
+        is_own = before.state in ROLLED_BACK and before.started_at == status.started_at
+        was_rolled_back = status.state in ROLLED_BACK and is_later and not is_own
         if was_rolled_back or status.state in PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:

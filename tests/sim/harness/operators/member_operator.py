@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import shlex
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
@@ -88,6 +89,7 @@ class MemberOperator(Operator):
         self.checker = BudgetChecker(self._view, world.invariants.violation)
         self.settings: dict[str, Any] = {}
         """Those of `member_file` that were deployed last."""
+        self.case: dict[str, Any] = {}
         self.fewest = 0
         """How many members have run at least, since `count_from_now`."""
         self.most_of_one = 0
@@ -190,3 +192,16 @@ async def operating(directory: Path, seed: int = 0, **options: Any) -> AsyncIter
             yield operator
         finally:
             operator.close()
+
+
+@asynccontextmanager
+async def on_workers(name: str, directory: Path, **case: Any) -> AsyncIterator[MemberOperator]:
+    """A setting for `story`: three workers run all tasks. The operator has the story's case."""
+    async with operating(directory) as operator:
+        operator.case = case
+        await operator.run("node update --availability pause m0")
+        try:
+            yield operator
+        finally:
+            sys.stdout.write("\n".join(operator.story))
+        assert operator.world.invariants.violations == []

@@ -156,7 +156,9 @@ class StackOperator(Operator):
         version, release = self._previous.get(service, (0, None))
         is_known = version == current.spec_version.index
         result = await self._run("service", "rollback", *WAIT_TIMEOUT, current.spec.name)
-        if release is None or not is_known:
+        if "is being rolled back already" in result.stderr:
+            release = self.checker.release_of(current.spec)
+        elif release is None or not is_known:
             release = self.checker.release_of(current.previous_spec)
         elif result.status and self._is_calm() and not self._has_bad_build():
             self.world.invariants.violation(f"{service} cannot go back to what served before ({release})")
