@@ -13,6 +13,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, TooOld
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
+from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
@@ -101,6 +102,8 @@ async def preview_update(cluster: Cluster, current: pb.Service, requested: pb.Se
 
 async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
     """Returns what a rollback would change. Raises SwarmletError."""
+    if is_rolling_back(current):
+        return await preview_update(cluster, current, current.spec)
     if not current.HasField("previous_spec"):
         raise FailedPrecondition(f"service {current.id} does not have a previous spec")
     state = await read_service_state(cluster, current, current.previous_spec)
