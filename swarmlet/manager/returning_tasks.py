@@ -21,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_running, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.stand_ins import may_run_twice
+from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
@@ -159,7 +159,7 @@ def _is_superseded(
             return True
     # A stand-in with data may have acknowledged writes. Going back would hide them, and on a shared volume
     # the two tasks would write side by side.
-    if started and not all(may_run_twice(s.view, each) for each in (task, *started)):
+    if started and any(why_no_stand_in(s.view, each) for each in (task, *started)):
         return True
     # Without data, a healthy stand-in keeps the place only after the window. A failing one never does.
     if not any(is_running(other) and s.is_healthy(other) for other in started):

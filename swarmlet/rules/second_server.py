@@ -28,7 +28,7 @@ def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, runni
     has_command = bool(request.spec.command or request.entrypoint)
     entrypoint = list(request.entrypoint or own.command)
     args = list(request.spec.command if has_command else own.args)
-    if any(map(_SERVERS.fullmatch, _programs([*entrypoint, *args]))):
+    if starts_server([*entrypoint, *args]):
         return True
     is_same_program = spec.name == running.name or _repository(spec) == _repository(running)
     if not is_same_program or (request.entrypoint and entrypoint != list(other.command)):
@@ -39,6 +39,11 @@ def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, runni
         return False
     # The entrypoints of official images take flags, or nothing, for their server's.
     return not args or args[0].startswith("-") or (bool(other.args) and args[: len(other.args)] == other.args)
+
+
+def starts_server(words: Sequence[str]) -> bool:
+    """Whether a command line starts the server of a database."""
+    return any(map(_SERVERS.fullmatch, _programs(words)))
 
 
 def _programs(words: Sequence[str]) -> Iterator[str]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
+from swarmlet.rules.backups.data_directories import database_mount
 from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, written_volumes
 
@@ -66,6 +67,21 @@ def allows_writers(spec: pb.ServiceSpec) -> bool:
     """Whether the service says that several writers are intended."""
     placement = spec.task_template.placement
     return placement.HasField("single_writer") and not placement.single_writer
+
+
+def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:
+    """Says why two tasks of a slot never run at once, whatever the order; empty if they may.
+
+    `earlier` are the specs of tasks that the service still has.
+    """
+    if allows_writers(spec):
+        return ""
+    for task in (spec.task_template, *earlier):
+        if target := database_mount(task, is_database=bool(spec.backup.database)):
+            return f"it keeps a database in {target}"
+        if spec.task_template.placement.single_writer and storages(task):
+            return "it is the single writer of its data"
+    return ""
 
 
 def writable_paths(spec: pb.ServiceSpec) -> set[str]:

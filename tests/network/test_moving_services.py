@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import time
 from collections import Counter
 
 import pytest
@@ -43,25 +44,47 @@ def create_on_manager(lab, services):
     lab.swarmlet("node", "update", "--availability", "active", "worker1")
 
 
-async def test_services_with_one_replica_are_rebalanced_without_a_lost_request(lab):
-    ports = {"one": 8001, "two": 8002, "three": 8003}
-    services = {name: ("--publish", f"{port}:80", *SLOW_SERVER) for name, port in ports.items()}
-    services["db"] = ("--pin-volumes", "--mount", "source=rows,target=/rows", *IDLE)
+async def test_a_rebalance_fills_an_empty_node_and_only_stop_first_singles_lose_requests(lab):
+    ports = {"one": 8001, "two": 8002, "several": 8003}
+    flags = {"one": ("--update-order", "start-first"), "two": ("--update-order", "start-first")}
+    services = {
+        name: (*flags.get(name, ("--replicas", "4")), "--publish", f"{port}:80", *SLOW_SERVER)
+        for name, port in ports.items()
+    }
+    for name in ("db1", "db2"):
+        services[name] = ("--pin-volumes", "--mount", f"source={name},target=/rows", *IDLE)
+    services["beat"] = IDLE
+    services["fixed"] = ("--constraint", "node.role==manager", *IDLE)
     await asyncio.to_thread(create_on_manager, lab, services)
     urls = [
         f"http://{node['address']}:{port}/hostname"
         for node in lab.status().values()
         for port in ports.values()
     ]
+    began = f"{time.time():.3f}"
 
     async with LoadGenerator(urls, rate=30) as load:
         said = await asyncio.to_thread(lab.swarmlet, "service", "rebalance", errors=True, timeout=240)
-        await asyncio.to_thread(lab.until, lambda: containers(lab, "manager1") == 2, "the old ones stopped")
+        await asyncio.to_thread(lab.until, lambda: containers(lab, "manager1") == 5, "the old ones stopped")
 
     sys.stdout.write(f"{said}{load.outcome.ok} requests were answered\n")
-    assert load.outcome.examples == [] and len(load.outcome.bodies) == 5
-    assert said.count("has moved from manager1 to worker1") == 2
-    assert nodes_of(lab, *ports) == {"manager1": 1, "worker1": 2} and nodes_of(lab, "db") == {"manager1": 1}
+    assert load.outcome.examples == [] and load.outcome.ok
+    assert nodes_of(lab, "several") == {"manager1": 2, "worker1": 2}
+    assert nodes_of(lab, "one", "two", "beat") == {"worker1": 3}
+    assert nodes_of(lab, "db1", "db2") == {"manager1": 2}
+    assert -1 < said.find("stops for a moment if it is moved: beat, fixed.") < said.find("has moved")
+    assert event_time(lab, "manager1", "die", began) < event_time(lab, "worker1", "start", began)
+    lab.swarmlet("service", "rm", *services)
+
+
+def event_time(lab, host, event, since):
+    """When the container of the service `beat` had that event."""
+    words = f"--since {since} --until {time.time():.3f} --filter type=container --filter event={event}"
+    events = lab.shell(
+        host, f"docker events {words} --format '{{{{.TimeNano}}}} {{{{.Actor.Attributes.name}}}}'"
+    )
+    (line,) = (line for line in events.splitlines() if " beat." in line)
+    return int(line.split()[0])
 
 
 def containers(lab, host):

@@ -6,11 +6,13 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.features import PORT_CHECKS_LEVEL, ROUTE_OPTIONS_LEVEL
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.revision import Revision
 from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.router import why_no_routes
 from swarmlet.rules.routes.spec import route_name, target_in_task
+from swarmlet.rules.writers import why_one_writer
 from swarmlet.store.certificates import certificate_for, hide_keys
 from swarmlet.store.routes import all_routes, login_problem, router_service
 from swarmlet.store.tables import Tables, volumes_of
@@ -74,13 +76,15 @@ def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
         at_once = min(at_once, spec.canary.tasks)
     volumes = volumes_of(serving[0]) & volumes_of(pb.Task(spec=spec.task_template))
     must_stop_first = bool(volumes) and _stays_on_its_node(view, spec.task_template.placement)
-    if at_once < len(serving) or (config.order == pb.UPDATE_ORDER_START_FIRST and not must_stop_first):
+    must_stop_first |= bool(why_no_overlap(view, spec, serving[0], Act.UPDATE, config.order))
+    if at_once < len(serving) or not must_stop_first:
         return []
     if len(serving) > 1:
         cause = "all its tasks stop at once"
         cure = f"use --{kind}-parallelism 1 (in a stack: deploy.{kind}_config.parallelism)"
-    elif volumes:
-        cause = f"its only task must release volume {min(volumes)} before the new one starts"
+    elif volumes or why_one_writer(spec, serving[0].spec):
+        data = f"volume {min(volumes)}" if volumes else "its data"
+        cause = f"its only task must release {data} before the new one starts"
         cure = "keep the data in a service of its own"
     else:
         cause = "its only task stops before the new one starts"

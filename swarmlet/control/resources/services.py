@@ -24,6 +24,7 @@ from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
+from swarmlet.control.resources.order_warnings import order_warnings
 from swarmlet.control.resources.revisions import (
     check_deployment,
     network_names,
@@ -203,6 +204,7 @@ class Services(ControlBase):
         template = spec.task_template
         return [
             *data_warnings(self.store.view, spec, before),
+            *order_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
             *option_warnings(spec),

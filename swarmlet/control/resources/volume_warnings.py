@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
 from swarmlet.rules.writers import second_writer_warning
 from swarmlet.store.tables import Tables
@@ -71,11 +72,11 @@ def _idle_setting_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
     def is_idle(task: pb.TaskSpec) -> bool:
         placement = task.placement
         # With pinning, the image may declare a volume that only its node knows of.
-        return placement.single_writer and not placement.pin_volumes and not written_volumes(task)
+        return placement.single_writer and not placement.pin_volumes and not storages(task)
 
     if not is_idle(spec.task_template) or (before is not None and is_idle(before.task_template)):
         return ""
-    return f"--single-writer protects nothing: service {spec.name} writes to no named local volume"
+    return f"--single-writer protects nothing: service {spec.name} writes to no named local volume or path"
 
 
 def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:

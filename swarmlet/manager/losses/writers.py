@@ -13,8 +13,8 @@ from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
 from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
-from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other
 from swarmlet.placement.node_set import host_ports
+from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
 from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import (
@@ -117,7 +117,7 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
 
 
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
-    """With start-first, the scheduler keeps two tasks from one volume, but not from one path.
+    """With start-first, two tasks write to one path, unless they are known to be single writers.
 
     The order of rollbacks counts as soon as it is set, because an automatic rollback can ask nobody. A
     service that has been overlapping is warned whenever its tasks are replaced, but stays deployable.
@@ -155,7 +155,9 @@ def _overlap(spec: pb.ServiceSpec, path: str, kinds: list[str], *, has_data: boo
 
 def _shared_in(kind: str, view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:
     """The paths that tasks of the two specs write to at the same time, in an update or a rollback."""
-    if rollout_configs(new)[kind].order != pb.UPDATE_ORDER_START_FIRST:
+    if why_no_overlap(
+        view, new, pb.Task(spec=old.task_template), Act.UPDATE, rollout_configs(new)[kind].order
+    ):
         return set()
     paths = writable_paths(old) & writable_paths(new)
     if not paths or _may_share_a_node(old, new):

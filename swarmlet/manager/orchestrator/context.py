@@ -22,6 +22,7 @@ from swarmlet.manager.orchestrator.tasks import (
     node_fit_of,
     time_of,
 )
+from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.revision import Revision, is_held_back
 from swarmlet.store.tables import Tables, data_of
 
@@ -78,9 +79,9 @@ class PlanContext:
         """Whether the task serves where it is, or will once its health check says so."""
         return task.status.state >= pb.TASK_STATE_STARTING and self.is_healthy(task)
 
-    @property
-    def starts_first(self) -> bool:
-        return self.update_config.order == pb.UPDATE_ORDER_START_FIRST
+    def stops_first(self, old: pb.Task, act: Act = Act.UPDATE) -> bool:
+        """Whether the task has to stop before its successor starts."""
+        return bool(why_no_overlap(self.view, self.service.spec, old, act, self.update_config.order))
 
     @property
     def monitor(self) -> timedelta:

@@ -1,7 +1,7 @@
 """Replaces a slot's old task by a new one, while both are desired.
 
 The old one goes on until the new one has run for a moment. If it has to stop before the new one
-starts (`Task.takes_place_of`: the update order says so, or they cannot run at the same time), it
+starts (`Task.takes_place_of`: `placement.overlap` says so, or the node lacks room for both), it
 goes on until the new one is prepared: an image that cannot be pulled then causes no downtime.
 """
 
@@ -14,7 +14,6 @@ from swarmlet.api import pb
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
-from swarmlet.manager.orchestrator.exclusive_resources import is_exclusive
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     age_order,
@@ -24,9 +23,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import ReconcilePlan
-from swarmlet.rules.identity import has_slot_hostname
-from swarmlet.rules.project_files import folder_names
-from swarmlet.store.tables import data_of
+from swarmlet.placement.overlap import Act
 
 OVERLAP_MAX = timedelta(seconds=10)
 """How long both run, at most, when no other slot waits for its turn in the update."""
@@ -129,20 +126,12 @@ def may_be_joined(s: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
     Not after a successor has failed: the next ones are restarted as always. Nor while the task that it
     replaces still serves.
     """
-    if not (s.starts_first or _is_evacuated(s, leaving)) or not s.serves_while_leaving(leaving):
+    if not s.serves_while_leaving(leaving):
+        return False
+    node = s.view.nodes.get(leaving.node_id)
+    is_evacuated = node is not None and is_drained(node, leaving.endpoint.spec)
+    if s.stops_first(leaving, Act.MOVE if is_evacuated else Act.UPDATE):
         return False
     if any(task is not leaving and s.is_healthy(task) for task in slot.outdated):
         return False
     return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)
-
-
-def _is_evacuated(s: PlanContext, task: pb.Task) -> bool:
-    """Whether the task's node is drained or shuts down, and one more of its kind does no harm.
-
-    All replicas may be on that node. A single one, or one with data or a name, may rely on running once.
-    """
-    node = s.view.nodes.get(task.node_id)
-    has_data = bool(data_of(task).difference(folder_names(task.spec.container_spec)))
-    is_one_of_many = s.service.spec.mode.replicated.replicas > 1 and not has_data and not is_exclusive(task)
-    is_interchangeable = is_one_of_many and not has_slot_hostname(task.spec)
-    return node is not None and is_drained(node, task.endpoint.spec) and is_interchangeable

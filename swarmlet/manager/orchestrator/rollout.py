@@ -322,7 +322,7 @@ def _advance(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> None:
             # If no other slot waits for its turn, the old task stays longer: see `replacement.OVERLAP_MAX`.
             plan.edits.append(retire(s, slot.replaced))
     limit = config.parallelism or len(judged)
-    allowed = (slot for slot in waiting if s.starts_first or s.budget.allows_preparing(slot.old))
+    allowed = (slot for slot in waiting if not s.stops_first(slot.old) or s.budget.allows_preparing(slot.old))
     for slot in islice(allowed, max(limit - busy, 0)):
         plan.edits.append(_replace(s, slot))
 
@@ -333,7 +333,7 @@ def _replace(s: PlanContext, slot: _Slot) -> Edit:
         return replace(
             s, slot.old, is_canary=s.is_held_back, stop_old=not may_be_joined(s, slot.old, slot.slot)
         )
-    waits_for = "" if s.starts_first else slot.old.id
+    waits_for = slot.old.id if s.stops_first(slot.old) else ""
     return replace(s, slot.old, is_canary=s.is_held_back, stop_old=False, waits_for=waits_for)
 
 

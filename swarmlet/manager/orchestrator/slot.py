@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.manager.orchestrator import budget, exclusive_resources, restart
+from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until
@@ -31,6 +31,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import ReconcilePlan, edit
+from swarmlet.placement.overlap import exclude_each_other
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
@@ -66,7 +67,7 @@ def plan_slot(s: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
 def _has_to_make_room(s: PlanContext, new: pb.Task, old: pb.Task) -> bool:
     """Whether a task that waits for the old one to stop gives its node up for a missing replica."""
     is_apart = new.takes_place_of == old.id and new.node_id != old.node_id
-    return is_apart and not s.starts_first and not s.budget.allows_preparing(old)
+    return is_apart and s.stops_first(old) and not s.budget.allows_preparing(old)
 
 
 def _start_when_due(
@@ -85,7 +86,7 @@ def _start_when_due(
         return
     if beside is not None and task.takes_place_of:
         return
-    if len(before) == 1 and _may_overlap(s, task, before[0], slot):
+    if len(before) == 1 and _has_overlapped(s, task, before[0], slot):
         # The old task may have a grace period of hours.
         before = []
     until = max((t for old in before if old is not beside and (t := waits_until(s, task, old))), default=None)
@@ -113,7 +114,7 @@ def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime
         return until
     # Only the predecessor's node can say that it has made room, and no longer writes to a volume.
     needs_its_place = is_near and (not is_scaled_away or bool(data_of(task) & data_of(predecessor)))
-    has_to_wait = needs_its_place or exclusive_resources.exclude_each_other(task, predecessor)
+    has_to_wait = needs_its_place or exclude_each_other(task, predecessor)
     return s.now + STOP_WAIT_MAX if has_to_wait else None
 
 
@@ -126,15 +127,15 @@ def _waits_for_lost(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> date
     return None if until is None or is_over(until, STAND_IN_DELAY, s.now) else until
 
 
-def _may_overlap(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
+def _has_overlapped(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
     """Whether the slot has run two tasks already, because one was to start first, or a node was lost."""
     if stopping.service_id != task.service_id or stopping.id == task.takes_place_of:
         return False
-    if stopping.node_id == task.node_id and not s.starts_first and data_of(task) & data_of(stopping):
+    if stopping.node_id == task.node_id and data_of(task) & data_of(stopping) and s.stops_first(stopping):
         return False
     later = (other for other in slot.tasks if age_order(other) > age_order(stopping))
     has_had_company = any(other.HasField("running_since") for other in later)
-    return has_had_company and not exclusive_resources.exclude_each_other(task, stopping)
+    return has_had_company and not exclude_each_other(task, stopping)
 
 
 def _follow(

@@ -9,9 +9,9 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.tasks import time_of
-from swarmlet.rules.identity import has_slot_hostname
-from swarmlet.store.tables import Tables, slot_key, volumes_of
-from swarmlet.store.volumes import data_storages, ignores_claims, placement_of, unnamed_data
+from swarmlet.placement.overlap import HAS_DATA, Act, why_no_overlap
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.volumes import placement_of
 
 STAND_IN_DELAY = timedelta(seconds=30)
 """How long a node is down before a task that must not run twice starts elsewhere. Docker takes up to 20 s."""
@@ -29,37 +29,16 @@ def awaited_until(view: Tables, absent: pb.Task, node: pb.Node) -> datetime | No
 
     It makes no difference whether `absent` was told to stop: its node may not have heard that.
     """
+    reason = why_no_stand_in(view, absent)
     # Sticky volumes have a wait of their own.
-    waits_for_data = not placement_of(view, absent).sticky_volumes and _has_data(view, absent)
-    if not (waits_for_data or _is_unique(view, absent)):
+    if not reason or (reason == HAS_DATA and placement_of(view, absent).sticky_volumes):
         return None
     lost_at = absent.node_lost_at if absent.HasField("node_lost_at") else node.status.down_since
     return time_of(lost_at) + STAND_IN_DELAY
 
 
-def may_run_twice(view: Tables, task: pb.Task) -> bool:
-    """Whether a second task of its slot does no harm."""
-    return not (_is_unique(view, task) or _has_data(view, task))
-
-
-def _is_unique(view: Tables, task: pb.Task) -> bool:
-    """Whether a second task of its slot would repeat its work, or take its name."""
-    return task.HasField("job_iteration") or has_slot_hostname(task.spec) or _is_migration(view, task)
-
-
-def _is_migration(view: Tables, task: pb.Task) -> bool:
-    """Whether other services of its stack wait for the task to complete, by the last files that said so."""
-    if task.spec.restart_policy.condition == pb.RESTART_CONDITION_ANY:
-        return False
-    deployments = (revision.deployment for revision in reversed(view.history.revisions_of(task.service_id)))
-    return next((each.must_complete for each in deployments if each.key), False)
-
-
-def _has_data(view: Tables, task: pb.Task) -> bool:
-    """Whether two tasks of its slot would each accept writes that the other lacks."""
-    placement = placement_of(view, task)
-    wants_protection = placement.single_writer or placement.sticky_volumes
-    if ignores_claims(placement) and not wants_protection:
-        # The user has said that the data does not matter.
-        return False
-    return bool(volumes_of(task) or data_storages(view, task.spec, task.node_id) or unnamed_data(view, task))
+def why_no_stand_in(view: Tables, task: pb.Task) -> str:
+    """Says why the task must not run beside one on a node that is down; empty if it may."""
+    service = view.services.get(task.service_id)
+    spec = pb.ServiceSpec(task_template=task.spec) if service is None else service.spec
+    return why_no_overlap(view, spec, task, Act.NODE_LOSS)

@@ -16,16 +16,15 @@ from typing import NamedTuple
 
 from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_desired, is_desired_up
-from swarmlet.manager.orchestrator.exclusive_resources import is_exclusive
 from swarmlet.manager.scheduler.spread import FAILURES_MAX, spread_labels
 from swarmlet.placement.fit import model_task, why_unfit_now
 from swarmlet.placement.node_set import NodeInfo
+from swarmlet.placement.overlap import is_exclusive, why_stays
 from swarmlet.rules.constraints import node_fact
-from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.storage import claimable_names, unnamed_storages
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data, written_copies
+from swarmlet.store.volumes import data_storages, written_copies
 
 DIFFERENCE_MIN = 2
 
@@ -70,6 +69,8 @@ class Balance:
         self._view = view
         self._accounts = accounts
         self._now = now
+        self._reasons: dict[str, str] = {}
+        """By service: why none of its tasks is moved."""
         # The accounts count a task that is being moved twice.
         known = {replicas.service.id for replicas in services}
         self._loads = Counter(_node_of(t) for replicas in services for t in replicas.tasks if is_desired(t))
@@ -82,11 +83,11 @@ class Balance:
 
     def spreading_move(self, replicas: Replicas) -> Generator[None, None, Move | None]:
         """Returns the best move that spreads the service better."""
-        if self._has_data(replicas):
-            return None
         # Even if nodes come and go meanwhile, a request moves no replica twice.
         tasks = [task for task in replicas.tasks if not replicas.is_of_request(task)]
         for move in self._spreading(replicas, tasks):
+            if self._why_all_stay(replicas):
+                return None
             if not self._why_not_there(move):
                 return move
             yield None
@@ -113,7 +114,7 @@ class Balance:
         """Says why a task of the service is not moved although that would help; empty if it would not."""
         move = next(self._spreading(replicas, replicas.tasks), None)
         if move is not None:
-            reason = "its data is there" if self._has_data(replicas) else self._why_not_there(move)
+            reason = self._why_all_stay(replicas) or self._why_not_there(move)
             return self._stays(move, reason or "it has just been moved")
         on_ready = (task for task in replicas.tasks if (each := self._account_of(task)) and each.is_ready)
         fullest = max(on_ready, key=lambda task: self._loads[_node_of(task)], default=None)
@@ -182,14 +183,11 @@ class Balance:
             return f"it keeps failing on {hostname}"
         return ""
 
-    def _has_data(self, replicas: Replicas) -> bool:
-        """Whether a move would leave data behind."""
-        view = self._view
-        placement = replicas.service.spec.task_template.placement
-        if placement.sticky_volumes or any(claimed_keys(view, task) for task in replicas.tasks):
-            return True
-        has_storage = any(data_storages(view, t.spec) or unnamed_data(view, t) for t in replicas.tasks)
-        return has_storage and not ignores_claims(placement)
+    def _why_all_stay(self, replicas: Replicas) -> str:
+        if replicas.service.id not in self._reasons:
+            reasons = (why_stays(self._view, replicas.service.spec, task) for task in replicas.tasks)
+            self._reasons[replicas.service.id] = next(filter(None, reasons), "")
+        return self._reasons[replicas.service.id]
 
     def _why_bound(self, replicas: Replicas, task: pb.Task) -> str:
         """Says why the task is not moved only to even out the nodes; empty if it may be.
@@ -199,9 +197,9 @@ class Balance:
         """
         view = self._view
         folders = folder_names(task.spec.container_spec)
-        placement = replicas.service.spec.task_template.placement
-        is_alone = len(replicas.tasks) == 1
-        if placement.sticky_volumes or claimed_keys(view, task) or data_storages(view, task.spec):
+        if reason := why_stays(view, replicas.service.spec, task):
+            return reason
+        if data_storages(view, task.spec):
             return "its data is there"
         for name in claimable_names(task):
             if name not in folders or written_copies(view, name):
@@ -212,10 +210,6 @@ class Balance:
             return "it has a device or a volume to itself"
         if _has_address_of_node(task):
             return "its clients reach it at that node"
-        if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE:
-            return "it is to run only once"
-        if is_alone and has_slot_hostname(task.spec):
-            return "its only replica would have to stop first, as its hostname names the slot"
         return "it has just been moved" if replicas.is_of_request(task) else ""
 
 

@@ -1,9 +1,8 @@
 """Moves tasks of replicated services to other nodes, if a user or the cluster's spec asks for it.
 
-A task gets a successor in its slot, which takes over once it runs. A replica whose hostname names its slot
-stops before its successor starts. `balance` chooses the moves. First each service is spread. Then the nodes
-are evened out, but only with the services that a user has asked for: that may run a single replica twice for
-a moment, and closes its connections.
+A task gets a successor in its slot, which takes over once it runs. If the two may not overlap, the task stops
+once its successor is prepared. `balance` chooses the moves. First each service is spread. Then the nodes are
+evened out, but only with the services that a user has asked for: that may stop a single replica for a moment.
 
 There is one key, and a pass begins at most one move, so each move knows of those before it.
 """
@@ -17,12 +16,12 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.budget import Budget, Missing, until
-from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
+from swarmlet.manager.orchestrator.tasks import ended_by_itself, is_over, mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
 from swarmlet.placement.node_set import FAILURES_WINDOW, NodeSet
+from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -143,7 +142,7 @@ class _Pass:
         is_updated = service.update_status.state in (*UPDATING, *PAUSED) or is_held_back(service)
         failed = None if is_updated else self._failed_successor(replicas)
         if failed is not None:
-            if is_desired_up(failed):
+            if is_desired_up(failed) and (is_arriving(failed) or _has_predecessor(self._view, failed)):
                 yield stop(failed.id, self._now)
             if replicas.is_requested:
                 reason = _describe_failure(self._view, failed)
@@ -166,8 +165,10 @@ class _Pass:
                 return task
             # Without a request, the next attempt comes after a while.
             counts = replicas.is_of_request(task) if replicas.is_requested else age < FAILURES_WINDOW
-            old = self._view.tasks.get(task.moves_from)
-            if counts and not is_desired(task) and old is not None and is_running(old):
+            if counts and not is_desired(task) and _has_predecessor(self._view, task):
+                return task
+            if replicas.is_of_request(task) and task.takes_place_of and ended_by_itself(task):
+                # The old task has stopped for it. The slot is restarted as always.
                 return task
         return None
 
@@ -192,6 +193,11 @@ class _Pass:
             return False
         arrivals = (time_of(task.running_since) for task in replicas.tasks if task.moves_from)
         return all(is_over(at + PAUSE, PAUSE, self._now) for at in arrivals)
+
+
+def _has_predecessor(view: Tables, successor: pb.Task) -> bool:
+    old = view.tasks.get(successor.moves_from)
+    return old is not None and is_running(old)
 
 
 def _describe_failure(view: Tables, successor: pb.Task) -> str:
@@ -219,7 +225,7 @@ def _move(tx: Transaction, planned: pb.Task, node_id: str, now: datetime) -> Non
     successor = new_task(tx, service, slot=task.slot, has_to_wait=True, now=now)
     successor.moves_from = task.id
     successor.moves_to = node_id
-    successor.takes_place_of = task.id if has_slot_hostname(task.spec) else ""
+    successor.takes_place_of = task.id if why_no_overlap(tx.view, service.spec, task, Act.MOVE) else ""
     tx.create(successor)
 
 

@@ -22,6 +22,7 @@ from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.fit import model_task
 from swarmlet.placement.node_set import NodeInfo, NodeSet
+from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.stack.tasks import Slot, slot_of, slots_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.transaction import Transaction
@@ -90,7 +91,7 @@ class Trial:
         else:
             self._predecessors[task.id] = old.id
             task.desired_state = pb.TASK_STATE_READY
-            if order == pb.UPDATE_ORDER_STOP_FIRST:
+            if why_no_overlap(self.view, service.spec, old, Act.UPDATE, order):
                 task.takes_place_of = old.id
         self.view.tasks.put(task)
         return task.id

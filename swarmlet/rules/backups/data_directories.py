@@ -1,14 +1,17 @@
-"""Which database keeps its files in a volume, and how a backup of such files is recognized. Pure."""
+"""Which database keeps its files in a mount, and how a backup of such files is recognized. Pure."""
 
 from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterable
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.rules.backups.databases import DATABASES, MYSQL, POSTGRES
 from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.second_server import starts_server
+from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import local_mounts
 
 _DEPTH_MAX = 3
@@ -42,6 +45,25 @@ def directory_in(spec: pb.ServiceSpec, volume: str) -> DataDirectory | None:
     mounts = [mount for mount in written if mount.source == volume or len(written) == 1]
     paths = {posixpath.normpath(mount.target) for mount in mounts}
     return next((each for each in DIRECTORIES if paths.intersection(each.paths)), None)
+
+
+def database_mount(task: pb.TaskSpec, *, is_database: bool = False) -> str:
+    """Returns where the task mounts a volume or path with a database's files; empty if none is known.
+
+    That is a directory of the official images or PGDATA. For a server, it may be any mount with data.
+    """
+    container = task.container_spec
+    written = [mount for mount in container.mounts if mount.source and not mount.read_only]
+    if not written:
+        return ""
+    known = [path for each in DIRECTORIES for path in each.paths]
+    chosen = [entry.removeprefix("PGDATA=") for entry in container.env if entry.startswith("PGDATA=")]
+    for target in (PurePosixPath(mount.target) for mount in written):
+        has_chosen = any(PurePosixPath(path).is_relative_to(target) for path in chosen)
+        if has_chosen or any(map(target.is_relative_to, known)):
+            return str(target)
+    is_server = is_database or starts_server([*container.command, *container.args])
+    return next((each.target for each in storages(task)), "") if is_server else ""
 
 
 def file_patterns(root: str) -> list[str]:

@@ -6,7 +6,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.stand_ins import absent_tasks, may_run_twice
+from swarmlet.manager.orchestrator.stand_ins import absent_tasks, why_no_stand_in
 from swarmlet.manager.returning_tasks import ReturningTasks
 from swarmlet.store.watch import ObjectChange
 from tests.builders import NOW, a_node
@@ -336,7 +336,7 @@ IMAGE_VOLUME = {"status": {"container_status": {"unnamed_volumes": [{"name": "f0
 def test_a_task_may_run_twice_unless_it_has_work_a_name_or_data_of_its_own(settings, fields, expected):
     state = SlotState(settings, [task("one", **fields)])
 
-    assert may_run_twice(state.view, state["one"]) is expected
+    assert (not why_no_stand_in(state.view, state["one"])) is expected
 
 
 AWAITED, NOT_AWAITED, NO_FILE = {"key": "web", "must_complete": True}, {"key": "web"}, {}
@@ -360,4 +360,4 @@ def test_a_task_may_not_run_twice_if_the_last_deployment_awaits_its_completion(
     for deployment in deployments:
         state.view.history.add_revision(pb.ServiceRevision(service_id="web", deployment=deployment))
 
-    assert may_run_twice(state.view, state["one"]) is expected
+    assert (not why_no_stand_in(state.view, state["one"])) is expected

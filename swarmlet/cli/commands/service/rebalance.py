@@ -31,25 +31,45 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
     """Spread the tasks of replicated services over the nodes
 
     Without arguments those of all services. First each service is spread, and then tasks move from the
-    fullest nodes to the emptiest, also those of services with one replica. A task is started on its new node
-    before it is stopped on the old one. Tasks with data stay where they are.
+    fullest nodes to the emptiest, also those of services with one replica. Such a service stops for a
+    moment, unless its update order is start-first. Tasks with data stay where they are.
     """
     client = options.connect()
-    replicated = (
-        found.spec.name
-        for found in (() if args else client.find(pb.Service))
-        if found.spec.mode.WhichOneof("mode") == "replicated"
-    )
+    services = client.find(pb.Service)
+    replicated = [found for found in services if found.spec.mode.WhichOneof("mode") == "replicated"]
+    id_prefixes = tuple(set(args).difference(found.spec.name for found in services))
+    named = [found for found in replicated if found.spec.name in args or found.id.startswith(id_prefixes)]
+    _announce_stops(named if args else replicated)
     requested: list[pb.Service] = []
 
     def request(reference: str) -> None:
         requested.append(client.update(pb.Service, reference, rebalance=True).service)
         click.echo(reference)
 
-    errors = failures_of(request, args or replicated)
+    errors = failures_of(request, args or [found.spec.name for found in replicated])
     if requested and not detach:
         errors += _wait(client, requested)
     fail_with(errors)
+
+
+def _announce_stops(services: Sequence[pb.Service]) -> None:
+    """Names the services that a move would interrupt. Raises CliError if a user at a terminal declines."""
+    from swarmlet.cli.losses import Warnings
+    from swarmlet.placement.overlap import Act, why_no_overlap, why_stays
+    from swarmlet.store.tables import Tables
+
+    def is_interrupted(spec: pb.ServiceSpec) -> bool:
+        # By the spec alone: the swarm's state may only keep further services where they are.
+        view, task = Tables(), pb.Task(spec=spec.task_template)
+        return bool(why_no_overlap(view, spec, task, Act.MOVE)) and not why_stays(view, spec, task)
+
+    single = (each.spec for each in services if each.spec.mode.replicated.replicas == 1)
+    if names := sorted(spec.name for spec in single if is_interrupted(spec)):
+        text = (
+            f"a service with one replica stops for a moment if it is moved: {', '.join(names)}. To avoid "
+            "that, name only other services, or use --update-order start-first for those that may run twice"
+        )
+        Warnings().give([text], asks=True)
 
 
 def _wait(client: Client, requested: Sequence[pb.Service]) -> list[str]:

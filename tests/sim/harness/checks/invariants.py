@@ -163,7 +163,8 @@ class InvariantChecker:
                 case pb.Task() as old, None:
                     self.check_forgotten_task_is_over(old)
                 case None, pb.Task() as new:
-                    if new.moves_from:
+                    moved = self.truth.view.services.get(new.service_id) if new.moves_from else None
+                    if moved is not None and moved.spec.mode.replicated.replicas > 1:
                         self._starts_first.add(new.service_id)
                     self._note_evacuation(new)
                     self.check_no_address_is_given_twice(new)

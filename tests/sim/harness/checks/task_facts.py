@@ -60,6 +60,15 @@ def written_volumes(task: pb.Task) -> set[str]:
     }
 
 
+def database_paths(task: pb.Task) -> set[str]:
+    """The node's paths that a replica has as PostgreSQL's directory, unless several writers are allowed."""
+    placement = task.spec.placement
+    if task.one_off or (placement.HasField("single_writer") and not placement.single_writer):
+        return set()
+    paths = (m for m in task.spec.container_spec.mounts if m.type == pb.MOUNT_TYPE_BIND and not m.read_only)
+    return {mount.source for mount in paths if mount.target.startswith("/var/lib/postgresql")}
+
+
 def host_ports(task: pb.Task) -> list[tuple[int, int, str]]:
     ports = (port for port in task.endpoint.spec.ports if port.publish_mode == pb.PUBLISH_MODE_HOST)
     return [(port.protocol, port.published_port, port.host_ip) for port in ports if port.published_port]

@@ -204,6 +204,8 @@ class TaskChecker:
             is_excluded = not other.one_off and (is_single or slot_of(other) == slot_of(task))
             if is_excluded and facts.written_volumes(task) & facts.written_volumes(other):
                 self._violation(f"a volume has two writers ({name_of(task)}, {name_of(other)})")
+            if slot_of(other) == slot_of(task) and facts.database_paths(task) & facts.database_paths(other):
+                self._violation(f"a database is opened twice ({name_of(task)}, {name_of(other)})")
 
     def check_may_run_beside(self, task: pb.Task, other: pb.Task) -> None:
         """`other` is of the same slot, and runs."""
@@ -323,6 +325,8 @@ def _can_run_together(old: pb.Task, new: pb.Task) -> bool:
     """Whether nothing that the manual names keeps a task from starting beside its predecessor."""
     if new.status.state == pb.TASK_STATE_NEW:
         # Its networks may have no address for both.
+        return False
+    if facts.database_paths(new) or (new.spec.placement.single_writer and new.spec.container_spec.mounts):
         return False
     if new.node_id != old.node_id:
         return True

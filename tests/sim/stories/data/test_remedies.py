@@ -570,7 +570,8 @@ async def test_start_first_needs_no_flag_while_the_old_task_has_to_leave_its_nod
     assert OVERLAP in await user.refusal(user.operator.up(more_mounts=[], keys={}, settings={}))
 
 
-@story(database, *KEEP_TASKS_APART, mount=f"{SHARE}/db")
+# With a volume, `compose up` makes it a single writer, which stops first on any node.
+@story(database, *KEEP_TASKS_APART[1:], mount=f"{SHARE}/db")
 async def test_tasks_on_two_nodes_still_share_the_path_of_a_file_server(user):
     assert OVERLAP in await user.refusal(user.operator.up(order="start-first"))
 

@@ -15,7 +15,7 @@ from tests.sim.harness.world.clock import run_virtually
 from tests.simulated import Behaviour
 
 SERVICES = {
-    **dict.fromkeys("abcdef", ""),
+    **dict.fromkeys("abcdef", "--update-order start-first"),
     "db": "--pin-volumes --mount source=data,target=/data",
     "web": "--replicas 4",
 }

@@ -111,8 +111,9 @@ def test_an_update_stops_first_and_is_monitored_for_five_seconds_unless_its_sett
     default = context_of(WEB)
     own = context_of(a_service(update_config=config, canary={"wait_ns": 9 * 10**9}))
 
-    assert (default.starts_first, default.monitor) == (False, timedelta(seconds=5))
-    assert (own.starts_first, own.monitor, own.canary_wait) == (True, timedelta(0), timedelta(seconds=9))
+    assert (default.stops_first(pb.Task()), default.monitor) == (True, timedelta(seconds=5))
+    assert not own.stops_first(pb.Task())
+    assert (own.monitor, own.canary_wait) == (timedelta(0), timedelta(seconds=9))
 
 
 def test_an_update_replaces_every_task_only_once_it_has_passed_its_gate():

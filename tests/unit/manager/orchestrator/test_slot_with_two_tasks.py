@@ -3,8 +3,8 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.exclusive_resources import exclude_each_other, is_exclusive
 from swarmlet.manager.orchestrator.replacement import may_be_joined
+from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.project_files import FOLDER_LABEL
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.slot_state import (

@@ -267,7 +267,7 @@ def with_mount(**mount: Any) -> dict[str, Any]:
             "reach it",
         ),
         ({"task_template": {"restart_policy": {"condition": pb.RESTART_CONDITION_NONE}}}, "only once"),
-        ({"task_template": {"container_spec": {"hostname": "m{{.Task.Slot}}"}}}, "would have to stop first"),
+        ({"disruption_budget": {"max_unavailable": 0}}, "would have to stop first"),
         (
             {"task_template": {"placement": {"constraints": ["node.hostname==a"]}}},
             "constraints not satisfied",

@@ -186,7 +186,7 @@ FOLDER = mounting("site", read_only=True, labels={FOLDER_LABEL: "site"})
         ),
         (FOLDER, {}, [node("a", description={"volumes": {"names": ["site"]}})], "it mounts that node's site"),
         (
-            None,
+            {"placement": {"pin_volumes": False}},
             {"status": {"container_status": {"unnamed_volumes": [{"target": "/d"}, {"target": "/e"}]}}},
             [],
             "it has an anonymous volume at /d",
@@ -213,7 +213,7 @@ FOLDER = mounting("site", read_only=True, labels={FOLDER_LABEL: "site"})
         ),
         ({"restart_policy": {"condition": pb.RESTART_CONDITION_ON_FAILURE}}, {}, [], ""),
         ({"restart_policy": {"condition": pb.RESTART_CONDITION_NONE}}, {}, [], "it is to run only once"),
-        (NAMED_BY_SLOT, {}, [], "its only replica would have to stop first, as its hostname names the slot"),
+        (NAMED_BY_SLOT, {}, [], ""),
         (None, {"moves_from": "gone", "created_at": at(-60)}, [], "it has just been moved"),
     ],
 )

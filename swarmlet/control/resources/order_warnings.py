@@ -1,0 +1,34 @@
+"""Warnings about an update order that the swarm will not follow, or with which no update can end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.rules.writers import rollout_configs, several_writers_setting, why_one_writer
+from swarmlet.store.tables import Tables
+
+
+def order_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
+    """Returns the warnings that the spec before, if any, did not get."""
+    known = set() if before is None else set(_warnings(view, before))
+    return [warning for warning in _warnings(view, spec) if warning not in known]
+
+
+def _warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
+    starts_first = any(each.order == pb.UPDATE_ORDER_START_FIRST for each in rollout_configs(spec).values())
+    one_writer = why_one_writer(spec)
+    if starts_first and one_writer and not spec.task_template.placement.single_writer:
+        yield (
+            f"despite start-first, a task of service {spec.name} stops before its successor starts: "
+            f"{one_writer}. If two may write there at once, say so with {several_writers_setting(spec)}"
+        )
+    if spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable:
+        reason = why_no_overlap(view, spec, pb.Task(spec=spec.task_template), Act.UPDATE)
+        if reason:
+            other = "" if one_writer else ", or use --update-order start-first"
+            yield (
+                f"with --max-unavailable 0, no update can replace a running task of service {spec.name}: "
+                f"{reason}. Allow 1{other}"
+            )

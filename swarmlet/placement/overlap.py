@@ -1,0 +1,128 @@
+"""Whether a slot's two tasks may run at the same time, and whether a rebalance may move a task. Pure.
+
+Updates, rollbacks, drains, rebalancing, lost nodes and previews all ask `why_no_overlap`. If it has a reason,
+the old task stops first. What depends on the successor's node, `exclude_each_other` adds once it has one.
+The manual prints the result as a table, in docs/reference/services.md.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from swarmlet.api import pb
+from swarmlet.rules.identity import has_slot_hostname
+from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.volumes import LOCAL_DRIVERS
+from swarmlet.rules.writers import why_one_writer
+from swarmlet.store.tables import Tables, data_of, volumes_of
+from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data
+
+HAS_DATA = "it writes to a volume or a bind mount"
+
+
+class Act(Enum):
+    """Why a task gets a successor."""
+
+    UPDATE = auto()
+    """An update or a rollback, or its node no longer meets its constraints."""
+    MOVE = auto()
+    """A drain, its host's shutdown, or a rebalance."""
+    NODE_LOSS = auto()
+    """Its node is down. Nobody can stop the task, so a successor that may not overlap can only wait."""
+
+
+def why_no_overlap(
+    view: Tables, spec: pb.ServiceSpec, old: pb.Task, act: Act, order: pb.UpdateOrder.ValueType | None = None
+) -> str:
+    """Says why a task of `spec` must not start while `old` may run; empty if it may.
+
+    `order` is that of the update or rollback under way; by default that of the service's updates.
+    """
+    if act is Act.NODE_LOSS:
+        is_shared = volumes_of(old) and not _is_disposable(spec)
+        has_data = is_shared or _has_data(view, spec, old, old.node_id)
+        return _why_once(view, old) or _why_named(old) or (HAS_DATA if has_data else "")
+    if reason := why_one_writer(spec, old.spec):
+        return reason
+    if (spec.update_config.order if order is None else order) == pb.UPDATE_ORDER_START_FIRST:
+        return ""
+    if act is Act.UPDATE:
+        return "its order is stop-first"
+    # The order is about updates, which have other replicas to serve meanwhile. All of them may be on the node
+    # that they leave, so they overlap unless something shows that they rely on running once.
+    if spec.mode.replicated.replicas <= 1:
+        return "it has one replica, and its order is stop-first"
+    if data_of(old).difference(folder_names(old.spec.container_spec)):
+        return HAS_DATA
+    return "it has a device" if _devices(old) else _why_named(old)
+
+
+def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:
+    """Says why no rebalance moves the task; empty if one may."""
+    if spec.task_template.placement.sticky_volumes or claimed_keys(view, task) or _has_data(view, spec, task):
+        return "its data is there"
+    if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE or _why_once(view, task):
+        return "it is to run only once"
+    allows_no_stop = spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable
+    if allows_no_stop and why_no_overlap(view, spec, task, Act.MOVE):
+        return "it would have to stop first, and no replica may be missing"
+    return ""
+
+
+def is_exclusive(task: pb.Task) -> bool:
+    """Whether the task has a volume or a device, which its successor cannot use at the same time."""
+    return bool(volumes_of(task) or _devices(task))
+
+
+def exclude_each_other(one: pb.Task, other: pb.Task) -> bool:
+    """Whether two tasks of one slot, both with a node, cannot run at the same time."""
+    if _volumes_everywhere(one) & _volumes_everywhere(other):
+        return True
+    if one.node_id == other.node_id:
+        return bool(volumes_of(one) & volumes_of(other) or _devices(one) & _devices(other))
+    has_shared_path = not set(one.shared_paths).isdisjoint(other.shared_paths)
+    return has_shared_path and all(why_one_writer(pb.ServiceSpec(task_template=t.spec)) for t in (one, other))
+
+
+def _why_once(view: Tables, task: pb.Task) -> str:
+    """Whether a second task would repeat a job, or a migration that others wait for by the last files."""
+    if task.HasField("job_iteration"):
+        return "it is a job"
+    if task.spec.restart_policy.condition == pb.RESTART_CONDITION_ANY:
+        return ""
+    deployments = (revision.deployment for revision in reversed(view.history.revisions_of(task.service_id)))
+    must_complete = next((each.must_complete for each in deployments if each.key), False)
+    return "others wait for it to complete" if must_complete else ""
+
+
+def _why_named(task: pb.Task) -> str:
+    return "its hostname names the slot" if has_slot_hostname(task.spec) else ""
+
+
+def _has_data(view: Tables, spec: pb.ServiceSpec, task: pb.Task, node_id: str = "") -> bool:
+    """Whether the task has data that another node lacks. A folder counts if written on that node, or any."""
+    if why_one_writer(spec, task.spec):
+        return True
+    has_storage = data_storages(view, task.spec, node_id) or unnamed_data(view, task)
+    return bool(has_storage) and not _is_disposable(spec)
+
+
+def _is_disposable(spec: pb.ServiceSpec) -> bool:
+    """Whether the user has said that the service's data does not matter."""
+    placement = spec.task_template.placement
+    return ignores_claims(placement) and not (placement.single_writer or placement.sticky_volumes)
+
+
+def _volumes_everywhere(task: pb.Task) -> frozenset[str]:
+    """Those of the task's volumes that are the same on every node."""
+    drivers = ((m.source, m.volume_options.driver_config) for m in task.spec.container_spec.mounts)
+    # The local driver mounts shares too: `type: nfs, o: addr=...`.
+    return volumes_of(task) & {
+        source
+        for source, driver in drivers
+        if driver.name not in LOCAL_DRIVERS or "addr=" in driver.options.get("o", "")
+    }
+
+
+def _devices(task: pb.Task) -> frozenset[str]:
+    return frozenset(device.path_on_host for device in task.spec.container_spec.privileges.devices)

@@ -1,0 +1,168 @@
+"""Every cell of the manual's table of what happens when a task is replaced, as the engines see it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from swarmlet.api import pb
+from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.story import story
+from tests.simulated import Behaviour
+
+MANUAL = Path(__file__).parents[4] / "docs" / "reference" / "services.md"
+CREATE = "service create -d --no-resolve-image"
+
+FIRST = "--update-order start-first --rollback-order start-first"
+SEVERAL = "--replicas 2"
+NAMED = "--hostname db{{.Task.Slot}}"
+VOLUME = "--mount source=data{{.Task.Slot}},target=/data"
+PATH = "--mount type=bind,source=/srv/data,target=/data"
+POSTGRES = "--mount type=bind,source=/srv/data,target=/var/lib/postgresql/data"
+KINDS = {
+    "several replicas": [SEVERAL],
+    "one replica": ["", "--update-order stop-first --constraint node.role==worker"],
+    "`start-first`": [FIRST, f"{SEVERAL} {FIRST}"],
+    "the slot in its hostname": [f"{SEVERAL} {NAMED}", NAMED],
+    "the same, `start-first`": [f"{SEVERAL} {NAMED} {FIRST}"],
+    "an unpinned volume or bind mount": [f"{SEVERAL} {VOLUME}", PATH],
+    "a bind mount, `start-first`": [f"{PATH} {FIRST}", f"{POSTGRES} {FIRST} --single-writer=false"],
+    "a database or `--single-writer`, in either order": [
+        f"{POSTGRES} {FIRST}",
+        f"{PATH} {FIRST} --single-writer",
+        f"{SEVERAL} {VOLUME} {FIRST} --single-writer --pin-volumes=false",
+    ],
+    "data with `--pin-volumes=false`": [f"{SEVERAL} {VOLUME} --pin-volumes=false"],
+    "a pinned volume, in either order": [f"{VOLUME} --pin-volumes", f"{VOLUME} --pin-volumes {FIRST}"],
+    "`--restart-condition none`": [f"{SEVERAL} --restart-condition none"],
+}
+"""The flags of services of each kind."""
+
+
+def table():
+    """The cells by row and column."""
+    section = MANUAL.read_text().partition("## When a task is replaced")[2].partition("\n## ")[0]
+    head, _, *rows = (line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("|"))
+    return {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
+
+
+def cases(column):
+    return [
+        {"flags": flags, "expected": cells[column]}
+        for kind, cells in table().items()
+        for flags in KINDS[kind]
+    ]
+
+
+def test_the_table_has_no_row_and_no_column_that_is_not_checked():
+    assert table().keys() == KINDS.keys()
+    columns = ["update or rollback", "drain or shutdown", "rebalance", "its node is Down"]
+    assert all(list(cells) == columns for cells in table().values())
+
+
+async def create_on_w0(operator, *, others=0):
+    """The service `app` runs on w0, beside others that cannot leave. Then w1 becomes active."""
+    for name in ("w1", "w2"):
+        await operator.run(f"node update --availability pause {name}")
+    assert (await operator.run(f"{CREATE} --name app {operator.case['flags']} ok:1")).status == 0
+    for number in range(others):
+        await operator.run(f"{CREATE} --name other{number} --constraint node.hostname==w0 ok:1")
+    await operator.until_at_rest()
+    await asyncio.sleep(6)
+    await operator.run("node update --availability active w1")
+
+
+def running_ids(operator):
+    engines = [host.engine for host in operator.world.hosts.values()]
+    return {i for each in engines for i in each.running_task_ids() if each.known[i].service_name == "app"}
+
+
+async def outcome_of(operator, line):
+    """Runs the command, and says in the table's words what became of the tasks."""
+    before = running_ids(operator)
+    operator.count_from_now()
+    result = await operator.run(line)
+    await asyncio.sleep(40)
+    assert result.status == 0
+    after = running_ids(operator)
+    if after == before:
+        return "stays"
+    if len(after) == len(before):
+        return "overlaps" if operator.most_of_one > 1 else "stops first"
+    assert not after and operator.most_of_one == 1
+    is_waiting = any(task.status.state == pb.TASK_STATE_PENDING for task in operator._view.tasks)
+    return "stops, and waits for its node" if is_waiting else "stops for good"
+
+
+@story(on_workers, *cases("update or rollback"))
+async def test_an_update_and_a_rollback(operator):
+    await create_on_w0(operator)
+
+    for line in ("service update -d --no-resolve-image --image ok:2 app", "service rollback -d app"):
+        assert await outcome_of(operator, line) == operator.case["expected"], line
+
+
+@story(on_workers, *cases("drain or shutdown"))
+async def test_a_drain(operator):
+    await create_on_w0(operator)
+
+    assert await outcome_of(operator, "node update --availability drain w0") == operator.case["expected"]
+
+
+@story(on_workers, *cases("rebalance"))
+async def test_a_rebalance(operator):
+    await create_on_w0(operator, others=2)
+
+    assert await outcome_of(operator, "service rebalance app") == operator.case["expected"]
+
+    is_interrupted = operator.case["expected"] == "stops first" and SEVERAL not in operator.case["flags"]
+    said = [line for line in operator.story if "stops for a moment" in line or "has moved" in line]
+    assert any("stops for a moment if it is moved: app." in line for line in said[:1]) == is_interrupted
+
+
+@story(on_workers, *cases("its node is Down"))
+async def test_a_node_that_is_down(operator):
+    await create_on_w0(operator)
+    world, before = operator.world, running_ids(operator)
+
+    world.cut_off("w0", ["m0"])
+    assert await world.until(lambda: operator._view.nodes.get("w0").status.state == pb.NODE_STATE_DOWN, 30)
+    down_at = world.time()
+    has_stand_in = await world.until(lambda: running_ids(operator) > before, 100, poll_seconds=0.5)
+
+    waited = world.time() - down_at
+    assert before <= running_ids(operator) and not (has_stand_in and (5 < waited < 30 or waited > 35))
+    outcome = "stays" if not has_stand_in else "overlaps" if waited <= 5 else "overlaps after 30 s"
+    assert outcome == operator.case["expected"]
+
+
+@story(on_workers, {"flags": f"{POSTGRES} {FIRST} --secret key"})
+async def test_a_database_is_told_that_it_stops_first_and_does_so_for_a_restart_and_a_new_secret(operator):
+    await operator.run("secret create key FILE")
+    await create_on_w0(operator)
+
+    assert "despite start-first, a task of service app stops before" in "".join(operator.story)
+    for line in ("service restart app", "secret update key FILE"):
+        assert await outcome_of(operator, line) == "stops first"
+    assert "can destroy a database" not in "".join(operator.story)
+
+
+@story(on_workers, {"flags": ""})
+async def test_a_single_replica_that_fails_after_its_move_fails_the_command_and_is_restarted(operator):
+    await create_on_w0(operator, others=2)
+    engine = operator.world.hosts["w1"].engine
+    behaviours = iter([Behaviour(fail_start="cannot start")])
+    engine._behaviour_of_image = lambda _: next(behaviours, Behaviour())
+
+    result = await operator.run("service rebalance app")
+
+    assert result.status == 1 and "app.1 could not be moved to w1: cannot start" in result.stderr
+    await operator.until_at_rest()
+
+
+@story(on_workers, {"flags": "--max-unavailable 0"})
+async def test_a_replica_that_may_neither_overlap_nor_be_missing_is_not_moved(operator):
+    await create_on_w0(operator, others=2)
+
+    assert await outcome_of(operator, "service rebalance app") == "stays"
+    assert "it would have to stop first, and no replica may be missing" in "".join(operator.story)
