@@ -24,7 +24,6 @@ from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
-    age_order,
     is_over,
     shut_down,
     target_state,
@@ -35,6 +34,7 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
 from swarmlet.rules.backups.jobs import stopped_until
+from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.departure import REPORT_DELAY, describe_silence
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

@@ -1,27 +1,27 @@
 """How far each rolling update is: its old, new and healthy tasks, and what it waits for.
 
-Whether a task is old is decided by the orchestrator's own rule, `Revision`. The waits are read from the
-states of the tasks; only that of a budget is stored.
+Whether a task is old is decided by the orchestrator's own rule, `Revision`, and what it waits for by
+`rules.convergence.waits`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from copy import deepcopy
 from typing import Final
 from weakref import WeakValueDictionary
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.monitoring.problems.detection import FAILED, is_wanted, slot_of
+from swarmlet.monitoring.problems.detection import FAILED, WAITS_MAX, TaskWait, is_wanted, slot_of
 from swarmlet.monitoring.rows import Row
+from swarmlet.rules.convergence.slot_tasks import is_awaited
+from swarmlet.rules.convergence.waits import is_stopping, stopping_tasks, wait_of
 from swarmlet.rules.revision import Revision
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
 
 OLD, NEW = "old", "new"
-WAITS_MAX: Final = 3
-"""Further tasks that an update waits for are only counted."""
 
 _PAUSED: Final = ("paused", "rollback_paused")
 _UNFINISHED: Final = ("updating", "held", "rollback_started", *_PAUSED)
@@ -42,10 +42,14 @@ class Rollouts:
         self._nodes: dict[str, pb.Node] = {}
         self._specs: dict[str, _Specs] = {}
         """By task id."""
+        self._changing: dict[str, dict[str, pb.Task]] = {}
+        """By service and id: the tasks that are yet to start or to stop."""
         self._shared: WeakValueDictionary[bytes, _Specs] = WeakValueDictionary()
 
     def apply(self, event: pb.WatchEvent) -> None:
         kind, stored = event.object.WhichOneof("object"), event.object
+        if kind == "task":
+            self._note_progress(stored.task, is_gone=event.kind == pb.CHANGE_KIND_DELETE)
         if event.kind == pb.CHANGE_KIND_DELETE:
             self._services.pop(stored.service.id, None)
             self._nodes.pop(stored.node.id, None)
@@ -61,6 +65,28 @@ class Rollouts:
             if (shared := self._shared.get(encoded)) is None:
                 shared = self._shared[encoded] = _Specs(encoded)
             self._specs[stored.task.id] = shared
+
+    def _note_progress(self, task: pb.Task, *, is_gone: bool) -> None:
+        changing = self._changing.setdefault(task.service_id, {})
+        changing.pop(task.id, None)
+        if not (is_gone or task.one_off) and (is_awaited(task) or is_stopping(task)):
+            changing[task.id] = deepcopy(task)
+            changing[task.id].ClearField("spec")
+        if not changing:
+            del self._changing[task.service_id]
+
+    def waits(self, service_id: str) -> list[TaskWait]:
+        """Returns what the service's tasks wait for, the oldest first."""
+        tasks = sorted(self._changing.get(service_id, {}).values(), key=_age)
+        stopping = stopping_tasks(tasks)
+        found = ((task, wait_of(task, stopping, self._hostname)) for task in tasks)
+        return [
+            TaskWait(task.id, wait.sentence(_name(task)), wait) for task, wait in found if wait is not None
+        ]
+
+    def _hostname(self, node_id: str) -> str:
+        node = self._nodes.get(node_id, pb.Node())
+        return node.spec.name or node.description.hostname or node_id
 
     def revisions(self, service: Row, tasks: Collection[Row]) -> dict[str, str]:
         """Returns OLD or NEW by task id; nothing unless an update is under way."""
@@ -81,19 +107,20 @@ class Rollouts:
             found[task["id"]] = OLD if verdicts[key] else NEW
         return found
 
-    def progress(self, service: Row, tasks: Collection[Row], nodes: Mapping[str, Row]) -> Row:
+    def progress(self, service: Row, tasks: Collection[Row]) -> Row:
         """Returns what the page shows of an update under way. The tasks have their `revision`."""
         # What a lost node has last reported is not known to run.
         old = [t for t in tasks if t.get("revision") == OLD and t["state"] == "running" and "lostAt" not in t]
         tried = [task for task in tasks if task.get("revision") == NEW]
         new = [task for task in tried if is_wanted(task) and task["state"] not in FAILED]
         failed = [t for t in tried if t["state"] in FAILED and t["since"] >= service["update"]["started"]]
+        spec, waits = self._services[service["id"]].spec, self.waits(service["id"])
         return {
             "old": len(old),
             "new": len(new),
             "healthy": sum(task["state"] == "running" for task in new),
             "failed": len(failed),
-            "waits": list(_waits(service, self._services[service["id"]].spec, old, new, nodes)),
+            "waits": list(_waits(service, spec, old, new, waits)),
         }
 
 
@@ -102,7 +129,7 @@ def is_under_way(service: Row) -> bool:
 
 
 def _waits(
-    service: Row, spec: pb.ServiceSpec, old: list[Row], new: list[Row], nodes: Mapping[str, Row]
+    service: Row, spec: pb.ServiceSpec, old: list[Row], new: list[Row], waits: list[TaskWait]
 ) -> Iterator[str]:
     """Yields a sentence for each thing that the update waits for."""
     update = service["update"]
@@ -112,20 +139,17 @@ def _waits(
     if update["state"] == "held" or update["stage"] == "pre_start":
         yield update["message"]
         return
-    serving = {slot_of(task): task for task in old}
-    if service["budgetWait"]:
-        # The new tasks that it holds back are ready, and wait for nothing else.
-        new = [task for task in new if task["state"] != "ready"]
-    starting = sorted((task for task in new if task["state"] not in ("running", "complete")), key=_age)
-    for task in starting[:WAITS_MAX]:
-        yield _wait_of(task, serving.get(slot_of(task)), nodes)
+    # The new tasks that a budget holds back are ready, and wait for nothing else.
+    awaited = {task["id"] for task in new if task["state"] != "ready" or not service["budgetWait"]}
+    starting = [each.sentence for each in waits if each.task_id in awaited]
+    yield from starting[:WAITS_MAX]
     if len(starting) > WAITS_MAX:
         yield f"{counted(len(starting) - WAITS_MAX, 'more task')} must start."
     if starting or service["budgetWait"]:
         return
     config = spec.rollback_config if update["state"] == "rollback_started" else spec.update_config
     replaced = {slot_of(task) for task in new}
-    has_next = update["stage"] != "canary" and not serving.keys() <= replaced
+    has_next = update["stage"] != "canary" and not set(map(slot_of, old)) <= replaced
     if has_next and config.delay_ns:
         yield f"The next task follows after a delay of {format_duration(config.delay_ns)}."
     elif has_next:
@@ -135,23 +159,9 @@ def _waits(
         yield f"The new tasks must keep running for {format_duration(monitor_ns)}."
 
 
-def _age(task: Row) -> tuple[float, int]:
-    return task["created"], task.get("slot", 0)
+def _age(task: pb.Task) -> tuple[int, int]:
+    return task.created_at.ToMilliseconds(), task.slot
 
 
-def _wait_of(task: Row, old: Row | None, nodes: Mapping[str, Row]) -> str:
-    name = f"{task['name']}.{task['slot']}" if "slot" in task else task["name"]
-    if "node" not in task or task["state"] in ("new", "pending"):
-        return f"{name} has no node yet: {task['error']}" if "error" in task else f"{name} has no node yet."
-    on = f"{name} on {nodes.get(task['node'], {}).get('name', task['node'])}"
-    if "error" in task:
-        return f"{on}: {task['error']}"
-    if "waitReason" in task:
-        return f"{on} {task['waitReason']}."
-    if task["state"] == "starting":
-        return f"{on} is starting."
-    if task["state"] != "ready":
-        return f"{on} is being prepared: its image may have to be pulled."
-    if "waits" in task and old is None:
-        return f"{on} starts after its restart delay."
-    return f"{on} is about to start." if old is None else f"{on} starts when the old task has stopped."
+def _name(task: pb.Task) -> str:
+    return f"{task.service_name}.{task.slot}" if task.slot else task.service_name

@@ -211,7 +211,6 @@ def task_row(task: pb.Task) -> Row:
         "message": status.message if status.err else "",
         "waitsFor": "" if task.node_id else status.pending_reason,
         "inactiveNode": "" if task.node_id else cause_of(status).inactive_node,
-        "waitReason": status.wait_reason,
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,

@@ -39,6 +39,9 @@ def rollback_target(
         kind for kind, config in rollout_configs(spec).items() if config != rollout_configs(earlier)[kind]
     ]:
         notes.append(f"service {name} keeps {stop_first_flags(kept)}, because it writes to a bind mount")
+    has_one = {each.HasField("disruption_budget") for each in (spec, earlier)}
+    if spec.disruption_budget != earlier.disruption_budget or len(has_one) > 1:
+        notes.append(f"service {name} keeps its present --max-unavailable")
     if number is not None:
         scale_like(spec.mode, present.mode)
     elif is_same_revision(spec, present):
@@ -52,8 +55,6 @@ def rollback_target(
         ]
     if spec.backup != earlier.backup:
         notes.append(f"service {name} keeps its present backup settings")
-    if spec.disruption_budget != earlier.disruption_budget:
-        notes.append(f"service {name} keeps its present --max-unavailable")
     if number is None and service.update_status.state in ROLLED_BACK:
         notes.append(
             f'the last change of {name} was a rollback, which this one undoes. "swarmlet service history '

@@ -15,13 +15,13 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.convergence.slot_tasks import Key, age_order, has_failed, is_given_up, slot_of
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import Revision, has_gates, is_rotation, revision_digest
 from swarmlet.rules.routes.router import availability_for
 
-Slot = tuple[int, str]
-"""The number of a replica, or the node of a global service's task."""
+Slot = Key
 
 
 @dataclass
@@ -96,11 +96,7 @@ def has_failed_permanently(service: pb.Service, tasks: Iterable[pb.Task]) -> boo
         return False
     run = [t for t in tasks if not t.one_off and t.job_iteration == service.job_status.job_iteration]
     slots = _taken_slots(run, Revision(service, lambda _: None)).values()
-    return any(_is_given_up(task) and task.status.state != pb.TASK_STATE_COMPLETE for task in slots)
-
-
-def slot_of(task: pb.Task) -> Slot:
-    return task.slot, "" if task.slot else task.node_id
+    return any(not is_desired_up(task) and has_failed(task) for task in slots)
 
 
 def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
@@ -122,20 +118,14 @@ def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.Va
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
     """Maps each occupied slot to its task: one that fits the new spec, or the last of an ended slot."""
 
-    def rank(task: pb.Task) -> tuple[bool, bool, int, int]:
-        is_up = is_desired_up(task)
-        is_current = is_up and not revision.is_outdated(task)
-        return is_up, is_current, task.spec_version.index, task.created_at.ToNanoseconds()
+    def rank(task: pb.Task) -> tuple[object, ...]:
+        is_up, is_kept = is_desired_up(task), task.desired_state != pb.TASK_STATE_REMOVE
+        return is_up, is_up and not revision.is_outdated(task), is_kept, age_order(task)
 
-    best = {slot_of(task): task for task in sorted(tasks, key=rank)}
-    return {slot: task for slot, task in sorted(best.items()) if is_desired_up(task) or _is_given_up(task)}
-
-
-def _is_given_up(task: pb.Task) -> bool:
-    """Whether it has ended by itself and got no successor; one that the swarm has stopped leaves its slot."""
-    own_ends = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
-    has_ended = task.status.state in own_ends and not task.status.interrupted
-    return has_ended and task.desired_state == pb.TASK_STATE_SHUTDOWN
+    slots: dict[Slot, list[pb.Task]] = {}
+    for task in sorted(tasks, key=rank):
+        slots.setdefault(slot_of(task), []).append(task)
+    return {key: own[-1] for key, own in sorted(slots.items()) if is_desired_up(own[-1]) or is_given_up(own)}
 
 
 def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:

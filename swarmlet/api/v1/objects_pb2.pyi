@@ -2020,6 +2020,7 @@ class UpdateStatus(_message.Message):
     FAILED_IMAGE_FIELD_NUMBER: _builtins.int
     OPENED_PATHS_FIELD_NUMBER: _builtins.int
     CANNOT_ROLL_BACK_FIELD_NUMBER: _builtins.int
+    FIRST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
@@ -2029,6 +2030,8 @@ class UpdateStatus(_message.Message):
     failed_image: _builtins.str
     cannot_roll_back: _builtins.bool
     """Of a paused update: its automatic rollback was refused. Not set below feature level 7."""
+    first_spec_version: _builtins.int
+    """The spec version with which it began, once a change that it goes on with has made another; else 0."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2049,10 +2052,11 @@ class UpdateStatus(_message.Message):
         failed_image: _builtins.str = ...,
         opened_paths: _abc.Iterable[_builtins.str] | None = ...,
         cannot_roll_back: _builtins.bool = ...,
+        first_spec_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,7 @@ from swarmlet.cli.values import (
     natural_key,
     short_id,
 )
+from swarmlet.rules.convergence.waits import Stopping, stopping_tasks, wait_of
 
 if TYPE_CHECKING:
     from swarmlet.rules.revision import Revision
@@ -96,20 +97,23 @@ def write_tasks(
     ordered = sorted(tasks, key=lambda t: (t.created_at.seconds, t.created_at.nanos), reverse=True)
     ordered.sort(key=lambda t: natural_key(names.task(t)))
     is_table = (template or "table").startswith("table")
+    stopping = stopping_tasks(ordered)
     rows = []
     previous = ""
     for task in ordered:
         name = names.task(task)
         shown = f" \\_ {name}" if is_table and name == previous else name
-        rows.append({**_row(task, names, truncate=not no_trunc, now=now), "Name": shown})
+        rows.append({**_row(task, names, truncate=not no_trunc, now=now, stopping=stopping), "Name": shown})
         previous = name
     write_rows(rows, _HEADERS, template=template, quiet=quiet)
 
 
-def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime) -> dict[str, str]:
+def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime, stopping: Stopping) -> dict[str, str]:
     image = task.spec.container_spec.image
     is_stopped = task.desired_state == pb.TASK_STATE_READY and task.service_id in names.stopped_for_backup
     wait_reason = "" if is_terminal(task.status.state) else task.status.wait_reason
+    if (wait := wait_of(task, stopping, names.node)) and wait.hostname and not wait.is_routine:
+        wait_reason = wait.cause
     error = "; ".join(filter(None, (task.status.err, wait_reason)))
     error = error or ("waits for its backup" if is_stopped else _why_it_waits(task, now))
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error

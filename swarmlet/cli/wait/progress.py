@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
@@ -37,7 +38,7 @@ from swarmlet.rules.convergence.convergence import (
     failure_message,
 )
 from swarmlet.rules.convergence.slot_tasks import Key
-from swarmlet.rules.convergence.task_errors import format_failures, state_of
+from swarmlet.rules.convergence.task_errors import format_failures
 from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.util.plurals import counted
 
@@ -446,7 +447,7 @@ def draw_service(display: Display, name: str, status: ConvergenceStatus) -> None
     elif status.stopping:
         display.show(name, _stopping(status))
     elif status.total:
-        slow = next((slot for slot in status.slots.values() if slot.is_slow), None)
+        slow = next((slot for slot in status.slots.values() if slot.slow_step), None)
         text = slot_text(slow) if slow is not None else f"{status.up}/{status.total} tasks"
         display.show(name, text, share=status.up / status.total, is_slow=slow is not None)
 
@@ -469,12 +470,11 @@ def draw_slot(label: str, slot: Slot, display: Display) -> None:
     elif slot.task.status.state in _STEPS:
         aim = pb.TASK_STATE_COMPLETE if slot.task.HasField("job_iteration") else pb.TASK_STATE_RUNNING
         share = min(1.0, _STEPS[slot.task.status.state] / _STEPS[aim])
-        display.show(label, slot_text(slot), share=share, is_slow=slot.is_slow)
+        display.show(label, slot_text(slot), share=share, is_slow=bool(slot.slow_step))
 
 
 def slot_text(slot: Slot) -> str:
-    state = state_of(slot.task)
-    return state if slot.is_slow else f"{state.partition(' ')[0]:<{_STATE_WIDTH}}"
+    return slot.slow_step or f"{word_of(pb.TaskState, slot.task.status.state):<{_STATE_WIDTH}}"
 
 
 def _labels(status: ConvergenceStatus) -> Mapping[Key, str]:

@@ -119,6 +119,7 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     """
     earlier = deepcopy(earlier)
     keep_stop_first(earlier, present)
+    earlier.ClearField("disruption_budget")
     if present.HasField("disruption_budget"):
         earlier.disruption_budget.CopyFrom(present.disruption_budget)
     for constraint in set(awaited_constraints(earlier)) - set(awaited_constraints(present)):

@@ -56,6 +56,8 @@ from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
 from swarmlet.rules.project_files import folder_names, saved_files
 from swarmlet.rules.revision import (
+    IN_PROGRESS,
+    Revision,
     is_held_back,
     is_rotation,
     is_unseen,
@@ -166,7 +168,8 @@ class Services(ControlBase):
             elif is_rollback:
                 changed = current if is_rolling_back(current) else self._rolled_back(view, current)
             else:
-                changed = with_spec(current, updated_spec(view, current, request.spec))
+                spec = updated_spec(view, current, request.spec)
+                changed = with_spec(_with_due_update(view, current, spec, self.now()), spec)
                 if view.feature_level < DEFERRED_DATA_LEVEL and _completes_data_update(current, changed):
                     changed.previous_spec.CopyFrom(current.previous_spec)
             if changed == current:
@@ -320,28 +323,36 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
     """The service with a new spec. An update without changes only resumes a paused one."""
     changed = deepcopy(current)
     is_changed = spec != current.spec
-    goes_on = (
-        current.update_status.state in UPDATING
-        and spec.task_template == current.spec.task_template
+    state = current.update_status.state
+    is_alike = (
+        spec.task_template == current.spec.task_template
         and spec.endpoint_spec == current.spec.endpoint_spec
         and spec.pre_start.steps == current.spec.pre_start.steps
-        and (spec.canary == current.spec.canary or current.update_status.state != pb.UPDATE_STATE_HELD)
+        and (spec.canary == current.spec.canary or state != pb.UPDATE_STATE_HELD)
     )
+    goes_on = state in UPDATING and is_alike
+    # Nor do placement rules, logins and routes make another release, which would not be watched.
+    goes_on |= state == pb.UPDATE_STATE_UPDATING and revision_digest(spec) == revision_digest(current.spec)
     # Scaling neither runs a failed pre_start again, nor resumes failed canaries.
     goes_on |= is_held_back(current) and _differ_in_mode_alone(spec, current.spec)
-    if not goes_on and (is_changed or current.update_status.state in PAUSED):
+    if not goes_on and (is_changed or state in PAUSED):
         # The rollout of the change writes a new one.
         changed.ClearField("update_status")
     if is_changed:
-        state = current.update_status.state
+        if goes_on and not changed.update_status.first_spec_version:
+            changed.update_status.first_spec_version = current.spec_version.index
         is_unproven = (
             state == pb.UPDATE_STATE_PAUSED
             or is_held_back(current)
             or (goes_on and state == pb.UPDATE_STATE_UPDATING)
         )
-        if not (is_unproven and current.HasField("previous_spec") and current.previous_spec != spec):
+        has_previous = current.HasField("previous_spec")
+        if not (is_unproven and has_previous and current.previous_spec != spec):
             # Otherwise, a rollback leads to what ran before, not to a spec that has just failed or still may.
             changed.previous_spec.CopyFrom(current.spec)
+            if goes_on and is_rolling_back(current) and not has_previous:
+                # Its absence shows that the rollback is automatic, which `status` reports.
+                changed.ClearField("previous_spec")
         elif goes_on and spec.mode != current.spec.mode:
             # Scaling a service while it is updated is not undone with the update.
             changed.previous_spec.mode.CopyFrom(spec.mode)
@@ -351,6 +362,22 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         changed.spec_version.index = current.spec_version.index + 1
         note_replacement(changed, current.spec)
     return changed
+
+
+def _with_due_update(view: Tables, current: pb.Service, spec: pb.ServiceSpec, now: datetime) -> pb.Service:
+    """Begins an update that the orchestrator has not seen yet, so that a change right after it keeps it."""
+    is_new = current.update_status.state == pb.UPDATE_STATE_NONE and current.HasField("previous_spec")
+    if not is_new or spec == current.spec or is_job(spec.mode):
+        return current
+    if not revision_digest(current.previous_spec) != revision_digest(current.spec) == revision_digest(spec):
+        return current
+    tasks = filter(taskstate.is_desired_up, view.tasks.find("service", current.id))
+    if not any(map(Revision(current, view.nodes.get).is_outdated, tasks)):
+        return current
+    begun = deepcopy(current)
+    begun.update_status.state, begun.update_status.message = pb.UPDATE_STATE_UPDATING, IN_PROGRESS
+    begun.update_status.started_at.FromDatetime(now)
+    return begun
 
 
 def _completes_data_update(current: pb.Service, changed: pb.Service) -> bool:

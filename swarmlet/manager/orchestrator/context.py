@@ -14,15 +14,9 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
-from swarmlet.manager.orchestrator.tasks import (
-    NodeFit,
-    age_order,
-    is_over,
-    node_fit_for,
-    node_fit_of,
-    time_of,
-)
+from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
 from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.revision import Revision, is_held_back
 from swarmlet.store.tables import Tables, data_of
 
@@ -159,12 +153,3 @@ def _rank(s: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[
         task.desired_state != pb.TASK_STATE_READY,
         age_order(task),
     )
-
-
-def is_given_up(slot: SlotTasks) -> bool:
-    """Whether the slot is empty because its policy wants no further task in it."""
-    if slot.current or slot.outdated:
-        return False
-    # Not a stand-in that is being removed, because the task before it has returned.
-    last = next((t for t in reversed(slot.tasks) if t.desired_state != pb.TASK_STATE_REMOVE), slot.newest)
-    return last.desired_state == pb.TASK_STATE_SHUTDOWN and not restart.may_follow(last, slot.tasks)

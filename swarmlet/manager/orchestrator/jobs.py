@@ -17,14 +17,14 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of, schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
-from swarmlet.manager.orchestrator.context import PlanContext, is_given_up, sort_slot
+from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.cron import plan_schedule
-from swarmlet.manager.orchestrator.restart import may_follow
 from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, ServiceController, remove_all
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.convergence.slot_tasks import is_given_up, may_follow
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -92,7 +92,7 @@ def _plan_slot(s: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], pl
     slot = sort_slot(s, tasks)
     desired = slot.current or slot.outdated
     if not desired:
-        if is_given_up(slot):
+        if is_given_up(slot.tasks):
             run.given_up.add(key)
         return
     task = desired[0]

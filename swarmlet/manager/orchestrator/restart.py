@@ -1,4 +1,4 @@
-"""The restart policy: whether and when a task that ended is replaced in its slot.
+"""The restart policy: when a task that ended is replaced in its slot. `slot_tasks.may_follow` says whether.
 
 Everything is derived from the slot's tasks in the store, so that a new leader continues the count of the old
 one. The rules are SwarmKit's (manager/orchestrator/restart), with two exceptions: if a task loses its node,
@@ -8,13 +8,13 @@ delay, delays grow while tasks keep ending.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.taskstate import ended_at
-from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, is_over, time_of
+from swarmlet.manager.orchestrator.tasks import is_over, time_of
+from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 
 GROWING_DELAY_NS_MIN = 10**9
 """A shorter delay grows from this."""
@@ -52,31 +52,3 @@ def is_finally_complete(task: pb.Task) -> bool:
     """Whether the task has completed, and its policy wants no other after a success."""
     condition = task.spec.restart_policy.condition
     return task.status.state == pb.TASK_STATE_COMPLETE and condition != pb.RESTART_CONDITION_ANY
-
-
-def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:
-    """Whether the policy allows another task after `ended`; `slot` are all tasks of its slot.
-
-    Depends only on the tasks, not on the current time.
-    """
-    policy = ended.spec.restart_policy
-    if policy.condition == pb.RESTART_CONDITION_NONE:
-        return False
-    if not ended_by_itself(ended):
-        return True
-    if policy.condition == pb.RESTART_CONDITION_ON_FAILURE and ended.status.state == pb.TASK_STATE_COMPLETE:
-        return False
-    return not policy.max_attempts or _attempts_before(ended, slot) < policy.max_attempts
-
-
-def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
-    """How often a task of this revision has been started again in the slot, within the policy's window."""
-    window_ns = ended.spec.restart_policy.window_ns
-    since = ended_at(ended) - nanoseconds(window_ns) if window_ns else None
-    return sum(
-        task.spec_version == ended.spec_version
-        and ended_by_itself(task)
-        and age_order(task) < age_order(ended)
-        and (since is None or ended_at(task) > since)
-        for task in slot
-    )

@@ -37,8 +37,6 @@ from swarmlet.manager.orchestrator.slot import replace, retire
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     NodeFit,
-    age_order,
-    ended_by_itself,
     is_over,
     reached_running_at,
     time_of,
@@ -47,6 +45,8 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
+from swarmlet.rules.convergence.waits import NO_NODE_SECONDS
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.rules.revision import IN_PROGRESS
 from swarmlet.rules.writers import rollback_refusal
@@ -57,8 +57,7 @@ from swarmlet.store.routes import route_conflict
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import REFERENCES, Tables
 
-NO_NODE_MAX = timedelta(seconds=30)
-"""After this time without a node that can run it, a new task has failed, and the old one goes on."""
+NO_NODE_MAX = timedelta(seconds=NO_NODE_SECONDS)
 _KEEPS_CANARIES = (
     "that would drop the canaries, which ran well until a secret or config changed. Correct its data"
 )
@@ -247,9 +246,10 @@ def _had_no_node(s: PlanContext, slot: SlotTasks, since: int) -> bool:
 def _is_of_update(s: PlanContext, task: pb.Task) -> bool:
     """Whether a task that is up to date belongs to the present update.
 
-    Canaries belong to it however often the service is scaled.
+    Scaling, a label and the like make spec versions of their own, and the update goes on through them.
     """
-    return s.is_held_back or task.spec_version == s.service.spec_version
+    first = s.service.update_status.first_spec_version or s.service.spec_version.index
+    return s.is_held_back or task.spec_version.index >= first
 
 
 def _was_tried(s: PlanContext, ended: pb.Task) -> bool:
@@ -343,7 +343,11 @@ def _is_monitor_over(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -
         for task in filter(_waits_for_node, again):
             plan.requeue_at(_no_node_until(s, task))
         return False
-    done_at = max((slot.reached_at for slot in judged if slot.is_replaced and slot.reached_at), default=None)
+    watched = [slot for slot in judged if slot.is_replaced]
+    if not watched and s.service.update_status.first_spec_version:
+        # Scaling has left only slots that began with the new revision.
+        watched = [slot for slot in judged if _is_of_update(s, slot.old)]
+    done_at = max((slot.reached_at for slot in watched if slot.reached_at), default=None)
     monitor = s.monitor
     if done_at is not None and not is_over(done_at + monitor, monitor, s.now):
         plan.requeue_at(done_at + monitor)
@@ -435,6 +439,7 @@ def roll_back(tx: Transaction, s: PlanContext, message: str) -> None:
         changed.spec.CopyFrom(previous)
         changed.ClearField("previous_spec")
         note_rollback(changed, service.spec)
+        changed.update_status.first_spec_version = 0
         changed.update_status.failure = message
         opened = opened_paths(tx.view, pb.PreviewLossesRequest(specs=[previous]))
         changed.update_status.opened_paths[:] = [loss.text for loss in opened]

@@ -22,7 +22,6 @@ from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joi
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
-    age_order,
     is_over,
     new_task,
     shut_down,
@@ -33,6 +32,7 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.placement.overlap import exclude_each_other
 from swarmlet.rules.backups.jobs import stopped_until
+from swarmlet.rules.convergence.slot_tasks import age_order, may_follow
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.store.store import Transaction
@@ -159,11 +159,11 @@ def _follow(
         # It failed while it was being prepared: the rest of its delay keeps the slot from restarting at once.
         plan.requeue_at(time_of(ended.start_after))
         return
-    may_follow = restart.may_follow(ended, slot.tasks)
-    stop_old = not (may_follow and may_be_joined(s, ended, slot))
+    is_followed = may_follow(ended, slot.tasks)
+    stop_old = not (is_followed and may_be_joined(s, ended, slot))
     if stop_old and not s.budget.allows(ended):
         return
-    if not may_follow:
+    if not is_followed:
         plan.edits.append(retire(s, ended))
         return
     if is_due:

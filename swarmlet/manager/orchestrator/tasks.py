@@ -20,6 +20,7 @@ from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.routes.router import availability_for
 from swarmlet.store.store import Transaction
@@ -74,12 +75,6 @@ def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
     return bool(constraints) and is_active and not node_matches(constraints, node)
 
 
-def ended_by_itself(task: pb.Task) -> bool:
-    """Whether the task ended without being told to, and without losing its node or its engine."""
-    own_ends = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
-    return task.status.state in own_ends and not task.status.interrupted
-
-
 def was_assigned(task: pb.Task) -> bool:
     """Whether a node had room for the task. Tasks of global services have a node's id from the beginning."""
     is_waiting = task.status.state < pb.TASK_STATE_ASSIGNED
@@ -110,16 +105,6 @@ def is_over(end: datetime, duration: timedelta, now: datetime) -> bool:
     """
     remaining = end - now
     return remaining <= timedelta(0) or remaining > duration + CLOCK_SLACK
-
-
-def age_order(task: pb.Task) -> tuple[int, int, int, int, str]:
-    """Sorts the tasks of a slot from the oldest to the newest.
-
-    By revision and a job's run first: those are counted, while a clock may be set back
-    or differ from the clock of the leader before.
-    """
-    created = task.created_at
-    return (task.spec_version.index, task.job_iteration.index, created.seconds, created.nanos, task.id)
 
 
 def reached_running_at(task: pb.Task) -> datetime | None:

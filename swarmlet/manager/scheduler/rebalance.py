@@ -16,11 +16,12 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.budget import Budget, Missing, until
-from swarmlet.manager.orchestrator.tasks import ended_by_itself, is_over, mode_of, new_task, stop, time_of
+from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
 from swarmlet.placement.node_set import FAILURES_WINDOW, NodeSet
 from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.store.store import Transaction

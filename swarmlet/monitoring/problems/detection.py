@@ -8,13 +8,14 @@ problem. `folding` puts the problems that a node's fault explains into that node
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import Enum, Flag, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmlet.monitoring.rows import Row
+from swarmlet.rules.convergence.waits import Wait
 from swarmlet.rules.copies import REMEDY
 
 CRITICAL, WARNING = "critical", "warning"
@@ -44,6 +45,8 @@ SUSPECT_SECONDS: Final = 3600.0
 """How long after its end an update is blamed for tasks that fail."""
 ISSUE_SECONDS: Final = 60.0
 """How long a name's first certificate may take: the routers have to start first."""
+WAITS_MAX: Final = 3
+"""How many of the tasks that wait are named."""
 _FAILURES_MIN: Final = 3
 
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
@@ -80,6 +83,12 @@ class Evidence(Enum):
     """All that have failed, however long ago."""
 
 
+class TaskWait(NamedTuple):
+    task_id: str
+    sentence: str
+    wait: Wait
+
+
 @dataclass
 class Health:
     """A service's tasks, counted; part of its row."""
@@ -111,8 +120,6 @@ class Health:
     """Whether a task waits because of its volumes."""
     inactive_nodes: set[str] = field(default_factory=set)
     """The hostnames of the drained or paused nodes that such tasks wait for."""
-    wait_reason: str = ""
-    """Why a node has not started a task yet, if it has said so."""
 
     def row(self) -> Row:
         return {
@@ -203,7 +210,6 @@ def health_of(
                 continue
             if state not in _ENDED:
                 health.starting += 1
-                health.wait_reason = task.get("waitReason") or health.wait_reason
                 moves = [move_ends.get(name, 0) for name in task.get("volumes", ())] if move_ends else []
                 due_at = max([task["created"], *moves])
                 health.waiting_since = min(health.waiting_since or now, due_at)
@@ -275,19 +281,25 @@ def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
     return not health.placed_since_update if health.unplaced else health.failed > 0
 
 
-def service_problem(service: Row, health: Health, now: float) -> Problem | None:
+def service_problem(
+    service: Row, health: Health, now: float, waits: Sequence[TaskWait] = ()
+) -> Problem | None:
     """Returns the worst problem of a service that is no job."""
     name, update = service["name"], service["update"]
     is_undoable = is_caused_by_update(service, health, now)
+    budget = service["budgetWait"] or {"isStalled": False}
+    rolling = {"updating": "update", "rollback_started": "rollback"}.get(update["state"])
+    stalled = {each for each in waits if rolling and now >= each.wait.stalled_at}
 
     def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
         reported = [reason] if reason else []
         if health.reason and health.reason not in reason:
             reported.append(health.reason)
-        if health.wait_reason:
-            reported.append(f"A task {health.wait_reason}.")
-        if (wait := service["budgetWait"]) and wait["isStalled"]:
-            reported.append(f"{wait['reason']}.")
+        # Why a task has no node is its error, and so the reason already.
+        causes = (each for each in waits if each in stalled or not each.wait.is_routine)
+        reported += [each.sentence for each in causes if each.wait.hostname][:WAITS_MAX]
+        if budget["isStalled"]:
+            reported.append(f"{budget['reason']}.")
         undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
         return Problem(
             severity,
@@ -333,6 +345,11 @@ def service_problem(service: Row, health: Health, now: float) -> Problem | None:
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):
         what = "The update of " if update["state"] == "updating" else ""
         return problem(WARNING, f"{what}{name} keeps failing, {count}", health.failing_since, blamed)
+    if budget["isStalled"] or stalled:
+        title = f"The {rolling} of {name} is stalled" if rolling else f"A task of {name} cannot be stopped"
+        advice = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""
+        found = problem(WARNING, f"{title}, {count}", update["started"] if rolling else now, "", advice)
+        return replace(found, cause_id=f"stalled {update['started']}", evidence=None)
     if service["undo"]:
         # Only an automatic rollback leaves no previous spec; a user's own is no problem.
         return None

@@ -25,20 +25,21 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
-from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, cannot_roll_back
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.rules.convergence.slot_tasks import (
     Key,
-    age_of,
+    age_order,
     counting_task,
     grace_of,
     has_failed,
     has_timed_out,
     is_done,
     is_given_up,
-    key_of,
+    slot_of,
 )
+from swarmlet.rules.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.rules.convergence.task_errors import (
     describe_outcome,
     format_failures,
@@ -47,6 +48,7 @@ from swarmlet.rules.convergence.task_errors import (
     together,
 )
 from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.rules.convergence.waits import Stopping, stopping_tasks, wait_of
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.util.plurals import plural
 
@@ -93,8 +95,8 @@ class Slot:
     """How long the task has been running; 0 when it does not run."""
     left_seconds: float = 0
     """How long a running task must keep running to count as stable."""
-    is_slow: bool = False
-    """Whether there is no progress, but no error either."""
+    slow_step: str = ""
+    """Its state and what it waits for, if there is no progress, but no error either."""
 
 
 @dataclass
@@ -186,6 +188,7 @@ class Convergence:
         self._wall_clock = wall_clock
         self._service: pb.Service | None = None
         self._tasks: dict[str, pb.Task] = {}
+        self._stopping: Stopping = {}
         self._known_since: float | None = None
         self._progress_at = 0.0
         self._up_since: dict[str, float] = {}
@@ -260,7 +263,7 @@ class Convergence:
         )
         status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
         if is_stopped:
-            status.gate = self._gate_of(service)
+            status.gate = describe_gate(service)
         if 0 < status.left_seconds < REQUEUE_SECONDS:
             status.requeue_after_seconds = status.left_seconds
         if not status.is_over:
@@ -278,12 +281,6 @@ class Convergence:
         has_failed_before = status.state == pb.UPDATE_STATE_PAUSED and status == before
         is_known_failure = has_failed_before and is_held_back(service) and service.gate.HasField("stable")
         return status.state == pb.UPDATE_STATE_HELD or is_known_failure
-
-    def _gate_of(self, service: pb.Service) -> str:
-        status = service.update_status
-        if status.state == pb.UPDATE_STATE_HELD:
-            return status.message
-        return f"its update is still paused, and its tasks keep their revision ({status.message})"
 
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
         """Evaluates a service whose pre_start steps are running.
@@ -308,7 +305,7 @@ class Convergence:
         if was_rolled_back or status.state in PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            raise NotConverged(f"{self._cause}{_ending(status)}{self._gate_remedy(service)}")
+            raise NotConverged(f"{self._cause}{ending(status)}{remedy_for_pause(service)}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
@@ -316,7 +313,7 @@ class Convergence:
             )
         if was_rolled_back and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             raise NotConverged(
-                f"{self._cause}{_ending(status)}The update was rolled back: service {self.name} is as before"
+                f"{self._cause}{ending(status)}The update was rolled back: service {self.name} is as before"
             )
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
@@ -330,14 +327,6 @@ class Convergence:
         if failed is None:
             return f"service {self.name}: {status.message}"
         return f"{self._name_of(failed)}: {reason_of(failed)}"
-
-    def _gate_remedy(self, service: pb.Service) -> str:
-        if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
-            left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
-            return f"{left}. Deploy again, or run `swarmlet service update {self.name}`, to try again"
-        if cannot_roll_back(service.update_status) or not service.HasField("previous_spec"):
-            return f"The update is paused: see `swarmlet service ps {self.name}`"
-        return f"The update is paused: go back with `swarmlet service rollback {self.name}`"
 
     def _compute_status(
         self, service: pb.Service, now: float, *, of_all_revisions: bool
@@ -362,6 +351,7 @@ class Convergence:
             note = "it has 0 replicas"
             stopping = [task for task in self._tasks.values() if self._may_run(task)]
             self._has_stopped_tasks |= bool(stopping)
+        self._stopping = stopping_tasks(self._tasks.values())
         slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
         return ConvergenceStatus(
             service, slots, total, note=note, stopping=stopping, has_stopped_tasks=self._has_stopped_tasks
@@ -384,10 +374,10 @@ class Convergence:
             return task.spec_version == service.spec_version or not revision.is_outdated(task)
 
         by_key: dict[Key, list[pb.Task]] = {}
-        for task in sorted(self._tasks.values(), key=age_of):
+        for task in sorted(self._tasks.values(), key=age_order):
             if task.desired_state == pb.TASK_STATE_REMOVE:
                 continue
-            key = key_of(task)
+            key = slot_of(task)
             if of_all_revisions or is_up_to_date(task):
                 by_key.setdefault(key, []).append(task)
             elif key in by_key:
@@ -397,14 +387,15 @@ class Convergence:
     def _slot(self, service: pb.Service, key: Key, tasks: Sequence[pb.Task], now: float) -> Slot:
         course = self._courses.setdefault(key, _SlotHistory())
         task = counting_task(tasks)
-        slot = Slot(self._name_of(task), task, hostname=self._hostname_of(task), is_done=is_done(task))
+        hostname = "" if task.slot else self._hostname(task.node_id)
+        slot = Slot(self._name_of(task), task, hostname=hostname, is_done=is_done(task))
         # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
         stopped = [
-            age_of(t)
+            age_order(t)
             for t in tasks
             if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
         ]
-        recent = (t for t in tasks if not stopped or age_of(t) > max(stopped))
+        recent = (t for t in tasks if not stopped or age_order(t) > max(stopped))
         failed = [t for t in recent if has_failed(t) and t.id not in course.forgiven]
         if is_running(task):
             # A finished rollout has already watched the tasks that it leaves.
@@ -414,11 +405,11 @@ class Convergence:
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
         is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
-        slot.is_given_up = is_given_up(task) and not any(map(is_desired, tasks))
+        slot.is_given_up = has_failed(task) and is_given_up(tasks)
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
-            slot.trouble = _describe_problem(slot, max(failed, key=age_of, default=None))
+            slot.trouble = _describe_problem(slot, max(failed, key=age_order, default=None))
         is_to_end = self._must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
         slot.is_settled = slot.is_up and is_steady
@@ -434,8 +425,16 @@ class Convergence:
         if rank > course.best:
             course.best = rank
             course.best_since = self._progress_at = now
-        slot.is_slow = not slot.is_up and now - course.best_since >= SLOW_SECONDS
+        if not slot.is_up and now - course.best_since >= SLOW_SECONDS:
+            slot.slow_step = self._step_of(task)
         return slot
+
+    def _step_of(self, task: pb.Task) -> str:
+        wait = wait_of(task, self._stopping, self._hostname)
+        if wait is None or not wait.hostname:
+            return state_of(task)
+        word, _, reported = state_of(task).partition(" ")
+        return f"{word} on {wait.hostname} {reported if wait.is_routine else f'({wait.cause})'}".rstrip()
 
     def _is_too_slow(self, task: pb.Task) -> bool:
         """Whether the user's timeout also limits this task, although nothing is wrong with it."""
@@ -452,14 +451,10 @@ class Convergence:
         return now - since
 
     def _name_of(self, task: pb.Task) -> str:
-        return f"{self.name}.{task.slot}" if task.slot else f"{self.name} on {self._hostname_of(task)}"
+        return f"{self.name}.{task.slot}" if task.slot else f"{self.name} on {self._hostname(task.node_id)}"
 
-    def _hostname_of(self, task: pb.Task) -> str:
-        """The hostname of a task's node, if the task is named by it; else empty."""
-        if task.slot:
-            return ""
-        node = self._nodes().get(task.node_id, pb.Node())
-        return node.description.hostname or task.node_id[:12]
+    def _hostname(self, node_id: str) -> str:
+        return self._nodes().get(node_id, pb.Node()).description.hostname or node_id[:12]
 
     def _is_over(self, status: ConvergenceStatus, now: float) -> bool:
         service = status.service
@@ -487,8 +482,8 @@ class Convergence:
         tasks, version = self._tasks.values(), status.service.spec_version.index
         earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
         # An update that completes has taken no slot's node away. Without one, only an outage is an excuse.
-        excused = {key_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
-        if not left.keys() <= excused - {key_of(task) for task in tasks if is_running(task)}:
+        excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
+        if not left.keys() <= excused - {slot_of(task) for task in tasks if is_running(task)}:
             return ""
         return format_failures(together((slot.name, slot.trouble) for slot in left.values()))
 
@@ -542,7 +537,9 @@ class Convergence:
             since = self._progress_at
         if since is None or now - max(since, self._progress_at) < self._timeout.seconds:
             return
-        slow = [(s.name, s.trouble or state_of(s.task)) for s in status.slots.values() if not s.is_settled]
+        slow = [
+            (s.name, s.trouble or self._step_of(s.task)) for s in status.slots.values() if not s.is_settled
+        ]
         if wait.reason:
             # A task that is only prepared has no fault of its own.
             slow = [*pairs, (f"service {self.name}", describe_wait(wait))]
@@ -554,14 +551,8 @@ class Convergence:
         """Whether the cluster has not created all tasks, for no known reason."""
         if is_job(status.service.spec.mode) and status.slots:
             return False
-        serving = {key_of(task) for task in self._tasks.values() if is_running(task)}
+        serving = {slot_of(task) for task in self._tasks.values() if is_running(task)}
         return len(serving | status.slots.keys()) < status.total
-
-
-def _ending(status: pb.UpdateStatus) -> str:
-    """Ends the sentence with the cause, and adds the output of a pre_start step that has failed."""
-    lines = "".join(f"  | {line}\n" for line in status.output.splitlines())
-    return f". Its output ends with:\n{lines}" if lines else ". "
 
 
 def monitor_of(service: pb.Service) -> float:

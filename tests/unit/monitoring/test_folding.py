@@ -123,7 +123,7 @@ def test_a_task_that_is_late_is_listed_with_what_it_waits_for():
 
     (late,) = (each for each in listed(web, task) if each.kind == "service")
 
-    assert late.reason == "A task waits for its health check to pass."
+    assert late.reason == "web.1 on up waits for its health check to pass."
 
 
 def test_tasks_that_fail_on_a_broken_disk_make_it_critical_and_get_no_rollback(broken_disk):

@@ -24,8 +24,9 @@ def updating(image="image:2", state=pb.UPDATE_STATE_UPDATING):
     return service
 
 
-def task_of(service, slot, state=pb.TASK_STATE_RUNNING, *, error="", wait="", node=NODE.id):
+def task_of(service, slot, state=pb.TASK_STATE_RUNNING, *, error="", wait="", node=NODE.id, after=""):
     task = a_task(service, slot, state, id=f"{service.spec_version.index}.{slot}", node_id=node)
+    task.takes_place_of = after
     task.status.err, task.status.wait_reason = error, wait
     return task
 
@@ -42,9 +43,9 @@ def rollout_of(service, *tasks):
 @pytest.mark.parametrize(
     ("state", "more", "wait"),
     [
-        (pb.TASK_STATE_PENDING, {"node": "", "error": "no room"}, "web.1 has no node yet: no room"),
+        (pb.TASK_STATE_PENDING, {"node": "", "error": "no room"}, "web.1 has no node yet: no room."),
         (pb.TASK_STATE_PREPARING, {}, "web.1 on one is being prepared: its image may have to be pulled."),
-        (pb.TASK_STATE_READY, {}, "web.1 on one starts when the old task has stopped."),
+        (pb.TASK_STATE_READY, {"after": "old"}, "web.1 on one starts when the old task has stopped."),
         (pb.TASK_STATE_STARTING, {"wait": "waits for a writer"}, "web.1 on one waits for a writer."),
     ],
 )

@@ -18,17 +18,30 @@ from typing import Any
 import yaml
 
 from swarmlet.api import pb, taskstate
+from swarmlet.monitoring.problems.detection import Problem
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from tests.sim.harness.checks.budget_invariants import BudgetChecker
+from tests.sim.harness.checks.release_invariants import ReleaseChecker
 from tests.sim.harness.operators.operator_base import Operator
 from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
 from tests.sim.harness.operators.terminal import Result
 from tests.sim.harness.runs.clusterruns import exceptions_are_violations
+from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.clusterworld import ClusterWorld
 from tests.sim.harness.world.volumes import VolumeEngine
 from tests.simulated import Behaviour
 
 STACK = "m"
 LATE_CRASH_SECONDS = 25.0
+HARMLESS_CHANGES = (
+    "--replicas 4",
+    "--replicas 2",
+    "--label-add note=x",
+    "--max-unavailable 2",
+    "--autoscale min=4,max=5,cpu=70",
+    "--constraint-add node.hostname!=gone",
+)
+"""Flags of `service update` that replace no task."""
 _AT_REST = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 
 
@@ -98,6 +111,8 @@ class MemberOperator(Operator):
         self._contexts = ExitStack()
         self._contexts.enter_context(hosts_without_ssh(world, set()))
         self._contexts.enter_context(world.invariants.truth.watching(self.checker.hear))
+        releases = ReleaseChecker({"late": LATE_CRASH_SECONDS}, self._view, world.invariants.violation)
+        self._contexts.enter_context(world.invariants.truth.watching(releases.hear))
         self._counting = world.loop.call_soon(self._count)
 
     def close(self) -> None:
@@ -149,6 +164,17 @@ class MemberOperator(Operator):
 
     def waits(self) -> list[str]:
         return [each.budget_wait.reason for each in self.services() if each.HasField("budget_wait")]
+
+    def view_model(self) -> ViewModel:
+        """What `status` and the dashboard show now."""
+        model, view = ViewModel({**NO_STANDING, "leader": "m0"}), self._view
+        tables = {"node": view.nodes, "service": view.services, "task": view.tasks}
+        model.apply(pb.WatchEvent(object={kind: each}) for kind, table in tables.items() for each in table)
+        model.changes(EPOCH.timestamp() + self.world.time(), is_complete=True)
+        return model
+
+    def problems(self) -> list[Problem]:
+        return [each for each in self.view_model().problems if each.kind == "service"]
 
     def is_at_rest(self) -> bool:
         """Whether all replicas run with their service's spec, and nothing waits."""

@@ -8,7 +8,13 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.sim.harness.operators.member_operator import STACK, MemberOperator, member_file, operating
+from tests.sim.harness.operators.member_operator import (
+    HARMLESS_CHANGES,
+    STACK,
+    MemberOperator,
+    member_file,
+    operating,
+)
 from tests.sim.harness.runs.clusterruns import make_fault
 from tests.sim.harness.runs.clusterschedule import random_fault
 from tests.sim.harness.runs.schedule import Schedule, Step
@@ -42,6 +48,32 @@ def budget_schedule(seed: int) -> Schedule:
             steps.append(Step(at, *_act(rng, len(steps), rng.choice(services), rng.choice(names))))
     world = {"managers": managers, "workers": workers, "delay_seconds": rng.choice([0.001, 0.02, 0.1])}
     return Schedule("budget", seed, SECONDS, world, tuple(steps))
+
+
+def release_schedule(seed: int) -> Schedule:
+    """Releases that crash late in their monitor time, and harmless changes while they roll out."""
+    rng = random.Random(f"release {seed}")
+    settings = {
+        "replicas": [rng.choice([1, 2, 3])],
+        "limit": rng.choice([None, None, 2]),
+        "has_volumes": rng.random() < 0.3,
+        "per_node": 0,
+        "monitor": "30s",
+        "parallelism": rng.choice([0, 1, 2]),
+        "order": rng.choice(["stop-first", "start-first"]),
+        "failure_action": rng.choice(["pause", "rollback", "rollback"]),
+    }
+    managers = rng.choice([1, 1, 3])
+    names = [*(f"m{i}" for i in range(managers)), *(f"w{i}" for i in range(3 - managers))]
+    steps = [Step(0.0, "start", settings), Step(1.0, "deploy", {"image": "late:2"})]
+    for _ in range(rng.randint(1, 3)):
+        line = f"service update --detach {rng.choice(HARMLESS_CHANGES)} {STACK}_db"
+        steps.append(Step(rng.uniform(1, 25), "command", {"line": line}))
+    if managers > 1:
+        steps.append(Step(rng.uniform(1, 25), *random_fault(rng, names)))
+    steps.append(Step(SECONDS, "command", {"line": "service ls"}))
+    world = {"managers": managers, "workers": 3 - managers}
+    return Schedule("release", seed, SECONDS, world, tuple(sorted(steps, key=lambda step: step.at)))
 
 
 def _act(rng: random.Random, number: int, service: str, node: str) -> tuple[str, dict[str, Any]]:

@@ -18,7 +18,7 @@ import structlog
 
 from tests.sim.harness.operators import operator_mutants
 from tests.sim.harness.raft import mutants
-from tests.sim.harness.runs.budgetruns import budget_schedule, play_budget
+from tests.sim.harness.runs.budgetruns import budget_schedule, play_budget, release_schedule
 from tests.sim.harness.runs.clusterruns import ClusterRun
 from tests.sim.harness.runs.clusterschedule import cluster_schedule
 from tests.sim.harness.runs.gapruns import gap_schedule, play_gaps
@@ -38,6 +38,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "cluster": cluster_schedule,
     "placement": placement_schedule,
     "budget": budget_schedule,
+    "release": release_schedule,
     "gaps": gap_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
@@ -73,6 +74,7 @@ def play(schedule: Schedule) -> Outcome:
             "cluster": _play_cluster,
             "placement": _play_cluster,
             "budget": _play_budget,
+            "release": _play_budget,
             "gaps": _play_gaps,
             "operator": _play_operator,
             "project": _play_operator,

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import re
+
+import pytest
 
 from swarmlet.api import pb
-from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.operators.member_operator import HARMLESS_CHANGES, on_workers
+from tests.sim.harness.runs.search import play, schedule_of
 from tests.sim.harness.story import story
+from tests.simulated import Behaviour
 
 CREATE = "service create -d --no-resolve-image --name web"
 UPDATE = "service update -d --no-resolve-image"
@@ -33,3 +38,118 @@ async def test_a_rollback_that_is_rolling_out_is_not_undone_by_asking_again(oper
 
     assert again.status == dry.status == 0 and "is being rolled back already" in again.stderr
     assert operator.images() == {"ok:1": 3} and state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+WATCHED = "--replicas 3 --update-monitor 30s --update-failure-action rollback"
+
+
+@story(on_workers, *({"change": each, "after": after} for each in HARMLESS_CHANGES for after in (0, 15)))
+async def test_a_release_that_fails_late_is_rolled_back_whatever_changes_meanwhile(operator):
+    await operator.run(f"{CREATE} {WATCHED} --limit-cpu 1 ok:1")
+    await operator.until_at_rest()
+
+    await operator.run(f"{UPDATE} --image late:2 web")
+    await asyncio.sleep(operator.case["after"])
+    assert (await operator.run(f"service update -d {operator.case['change']} web")).status == 0
+    await asyncio.sleep(40)
+    await operator.until_at_rest()
+
+    assert set(operator.images()) == {"ok:1"} and state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_with_random_harmless_changes_no_release_that_fails_in_its_monitor_time_completes(seed):
+    assert play(schedule_of("release", seed)).violations == []
+
+
+@story(on_workers)
+async def test_a_change_during_an_automatic_rollback_does_not_hide_the_failure(operator):
+    await operator.run(f"{CREATE} {WATCHED} --rollback-delay 10s ok:1")
+    await operator.until_at_rest()
+    await operator.run(f"{UPDATE} --image late:2 web")
+    assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_ROLLBACK_STARTED, 60)
+
+    await operator.run("service scale -d web=4")
+    await operator.until_at_rest()
+
+    assert [each.title for each in operator.problems()] == [
+        "The last update of web failed and was rolled back"
+    ]
+
+
+@story(on_workers)
+async def test_a_rollback_keeps_a_budget_that_is_off(operator):
+    await operator.run(f"{CREATE} --replicas 3 --max-unavailable 0 ok:1")
+    await operator.until_at_rest()
+    await operator.run("service update --no-resolve-image --max-unavailable off --image ok:2 web")
+
+    result = await operator.run("service rollback web")
+
+    assert result.status == 0 and "keeps its present --max-unavailable" in result.stderr
+    assert operator.images() == {"ok:1": 3}
+
+
+@story(on_workers, {"replicas": (3,)}, {"replicas": (1, 1, 1)})
+async def test_the_advice_of_a_budget_neither_ends_the_watch_nor_blocks_the_stacks_rollback(operator):
+    await operator.start(replicas=operator.case["replicas"], monitor="30s", failure_action="rollback")
+    await asyncio.sleep(35)
+    await operator.run(f"node update --availability drain {operator.running()[0].node_id}")
+    await asyncio.sleep(5)
+    result = await operator.deploy("--detach=false", "--wait-timeout", "10s", image="late:2")
+    remedies = dict.fromkeys(re.findall(r"To go on anyway: swarmlet (.*)", result.stderr))
+
+    assert {(await operator.run(line)).status for line in remedies} == {0}
+
+    assert (await operator.run("stack rollback --dry-run m")).status == 0
+    await asyncio.sleep(100)
+    assert "late:2" not in operator.images()
+
+
+@story(on_workers)
+async def test_an_update_that_its_budget_never_lets_go_on_is_warned_of_and_is_a_problem(operator):
+    created = await operator.run(f"{CREATE} --replicas 3 --max-unavailable 0 ok:1")
+    assert "with --max-unavailable 0, no update can replace a running task" in created.stderr
+    await operator.until_at_rest()
+    assert operator.problems() == []
+
+    await operator.run(f"{UPDATE} --image ok:2 web")
+    await asyncio.sleep(5)
+
+    (problem,) = operator.problems()
+    assert problem.title == "The update of web is stalled, 3 of 3 running"
+    assert "keeps running, as no replica may be missing" in problem.reason
+    await operator.run(re.search(r'"swarmlet (service update .*?)"', problem.advice)[1])
+    await operator.until_at_rest()
+    assert operator.problems() == []
+
+
+@story(on_workers)
+async def test_an_update_whose_new_task_never_gets_healthy_becomes_a_problem(operator):
+    await operator.run(f"{CREATE} --update-order start-first --constraint node.hostname==w1 ok:1")
+    await operator.until_at_rest()
+    operator.world.hosts["w1"].engine._behaviour_of_image = lambda _: Behaviour(start_seconds=3600)
+
+    await operator.run(f"{UPDATE} --image ok:2 web")
+    await asyncio.sleep(280)
+    assert operator.problems() == []
+    await asyncio.sleep(40)
+
+    (problem,) = operator.problems()
+    assert problem.title == "The update of web is stalled, 1 of 1 running"
+    assert problem.reason.startswith("web.1 on w1 ")
+
+
+@story(on_workers)
+async def test_every_display_names_the_old_task_that_does_not_end_and_its_node(operator):
+    operator.world.hosts["w1"].engine._behaviour_of_image = lambda _: Behaviour(stop_seconds=3600)
+    await operator.run(f"{CREATE} --stop-grace-period 1h --constraint node.hostname==w1 ok:1")
+    await operator.until_at_rest()
+    cause = f"waits for the end of task {operator.running()[0].id[:12]} on w1"
+
+    update = await operator.run("service update --no-resolve-image --wait-timeout 35s --image ok:2 web")
+
+    assert update.status == 1 and cause in update.stdout and cause in update.stderr
+    assert cause in (await operator.run("service ps --no-trunc web")).stdout
+    (problem,) = operator.problems()
+    assert cause in problem.reason
+    assert cause in operator.view_model().snapshot().partition('"rollout"')[2].partition('"problems"')[0]

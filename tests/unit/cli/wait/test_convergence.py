@@ -301,9 +301,9 @@ def test_an_image_may_be_pulled_for_as_long_as_it_takes_unless_the_user_says_oth
         watched.see(service(replicas=1), pulling)
         watched.see(after=200)
 
-    assert patient.text.endswith("1/1: preparing (pulling image big:1)\n")
+    assert patient.text.endswith("1/1: preparing on node1aaaaaaa (pulling image big:1)\n")
     assert not patient.see(after=3600)
-    with pytest.raises(NotConverged, match=r"^web\.1: preparing \(pulling image big:1\)\nGave up"):
+    with pytest.raises(NotConverged, match=r"^web\.1: preparing on \w+ \(pulling image big:1\)\nGave up"):
         impatient.see(after=100)
 
 

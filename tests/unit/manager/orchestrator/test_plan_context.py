@@ -7,8 +7,9 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.context import PlanContext, is_given_up, sort_slot
+from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.tasks import NodeFit
+from swarmlet.rules.convergence.slot_tasks import is_given_up
 from tests.builders import (
     NOW,
     a_service,
@@ -185,4 +186,4 @@ LAST = {"state": FAILED, "desired": SHUTDOWN, "spec": NEVER_RESTARTED}
 def test_a_slot_is_given_up_if_no_task_is_wanted_and_none_may_follow_the_last(tasks, expected):
     slot = sort_slot(context_of(WEB), [a_task(WEB, **fields) for fields in tasks])
 
-    assert is_given_up(slot) is expected
+    assert is_given_up(slot.tasks) is expected

@@ -6,6 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator import restart
+from swarmlet.rules.convergence import slot_tasks
 from tests.builders import NOW
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.slot_state import task
@@ -78,7 +79,7 @@ def test_the_condition_says_which_ends_are_final(condition, finally_complete, fo
     tasks = {state: ended_at(state=state, policy={"condition": condition}) for state in states}
 
     assert [state for state in states if restart.is_finally_complete(tasks[state])] == finally_complete
-    assert [state for state in states if restart.may_follow(tasks[state], [tasks[state]])] == followed
+    assert [state for state in states if slot_tasks.may_follow(tasks[state], [tasks[state]])] == followed
 
 
 @cases(
@@ -100,4 +101,4 @@ def test_only_earlier_failures_of_the_same_revision_within_the_window_are_attemp
 ):
     last = ended_at(policy={"max_attempts": 2, "window_ns": window * SECOND})
 
-    assert restart.may_follow(last, [*others, ended_at(-1), last]) is may_follow
+    assert slot_tasks.may_follow(last, [*others, ended_at(-1), last]) is may_follow

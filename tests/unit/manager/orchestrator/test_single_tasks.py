@@ -10,8 +10,6 @@ from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
-    age_order,
-    ended_by_itself,
     is_over,
     mode_of,
     new_task,
@@ -24,6 +22,7 @@ from swarmlet.manager.orchestrator.tasks import (
     unchanged_service,
     was_assigned,
 )
+from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
 from tests.builders import (
     NOW,
     a_cluster,

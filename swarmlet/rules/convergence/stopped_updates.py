@@ -1,0 +1,29 @@
+"""What a waiting command says of an update that is held or paused. Pure."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.api.updatestate import cannot_roll_back
+
+
+def describe_gate(service: pb.Service) -> str:
+    status = service.update_status
+    if status.state == pb.UPDATE_STATE_HELD:
+        return status.message
+    return f"its update is still paused, and its tasks keep their revision ({status.message})"
+
+
+def remedy_for_pause(service: pb.Service) -> str:
+    name = service.spec.name
+    if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
+        return f"{left}. Deploy again, or run `swarmlet service update {name}`, to try again"
+    if cannot_roll_back(service.update_status) or not service.HasField("previous_spec"):
+        return f"The update is paused: see `swarmlet service ps {name}`"
+    return f"The update is paused: go back with `swarmlet service rollback {name}`"
+
+
+def ending(status: pb.UpdateStatus) -> str:
+    """Ends the sentence with the cause, and adds the output of a pre_start step that has failed."""
+    lines = "".join(f"  | {line}\n" for line in status.output.splitlines())
+    return f". Its output ends with:\n{lines}" if lines else ". "
