@@ -196,7 +196,7 @@ class ViewModel:
                 self._write("task", task)
                 self._changed["task"].add(task["id"])
         if is_under_way(service):
-            self._progress[service["id"]] = self._rollouts.progress(service, tasks, self._rows["node"])
+            self._progress[service["id"]] = self._rollouts.progress(service, tasks)
 
     def _evaluate_service(
         self, service: Row, now: float, moved: Mapping[str, float], holders: Holders
@@ -210,7 +210,7 @@ class ViewModel:
         if is_stopped_for_backup(service, health, now):
             found = None
         elif service["iteration"] is None:
-            found = problems.service_problem(service, health, now)
+            found = problems.service_problem(service, health, now, self._rollouts.waits(service_id))
             found = with_closed_ports(found, service, tasks)
         else:
             found = job_problem(service, health, tasks, now)

@@ -141,5 +141,6 @@ def is_by_hand(entry: HistoryEntry) -> bool:
 
 
 def matters(changes: Iterable[Difference]) -> bool:
-    """Whether they are more than restarts and backup settings."""
-    return not all(each.path.startswith(("TaskTemplate.ForceUpdate", "Backup")) for each in changes)
+    """Whether they are more than restarts, and the backup settings and budget that a rollback keeps."""
+    kept = ("TaskTemplate.ForceUpdate", "Backup", "DisruptionBudget")
+    return not all(each.path.startswith(kept) for each in changes)

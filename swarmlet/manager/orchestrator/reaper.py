@@ -18,8 +18,9 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, needs_no_service
 from swarmlet.api.updatestate import UPDATING
-from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
+from swarmlet.manager.orchestrator.tasks import shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import ObjectChange
