@@ -46,12 +46,14 @@ _AT_REST = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROL
 
 
 class MemberEngine(VolumeEngine):
-    """Also knows the image "late", which crashes after 25 s. Its other images take a second to start."""
+    """Also knows the images "late", which crashes after 25 s, and "slowstop". "ok" takes 1 s to start."""
 
     def _behaviour_of_image(self, task: pb.Task) -> Behaviour:
         match task.spec.container_spec.image.partition(":")[0]:
             case "late":
                 return Behaviour(start_seconds=1.0, run_seconds=LATE_CRASH_SECONDS, exit_code=1)
+            case "slowstop":
+                return Behaviour(stop_seconds=3600.0)
             case "ok":
                 return Behaviour(start_seconds=1.0, stop_seconds=0.2)
         return super()._behaviour_of_image(task)

@@ -57,6 +57,20 @@ async def test_a_release_that_fails_late_is_rolled_back_whatever_changes_meanwhi
     assert set(operator.images()) == {"ok:1"} and state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
 
 
+@story(on_workers)
+async def test_a_release_is_watched_if_scaling_leaves_only_a_slot_that_it_has_added(operator):
+    await operator.run(f"{CREATE} {WATCHED} --replicas 1 --stop-grace-period 10s slowstop:1")
+    await operator.until_at_rest()
+
+    for line in (f"{UPDATE} --image late:2 web", "service scale -d web=2", "service scale -d web=1"):
+        await operator.run(line)
+        await asyncio.sleep(3)
+    assert [task.slot for task in operator.running()] == [2]
+    await asyncio.sleep(60)
+
+    assert state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_with_random_harmless_changes_no_release_that_fails_in_its_monitor_time_completes(seed):
     assert play(schedule_of("release", seed)).violations == []
@@ -141,8 +155,7 @@ async def test_an_update_whose_new_task_never_gets_healthy_becomes_a_problem(ope
 
 @story(on_workers)
 async def test_every_display_names_the_old_task_that_does_not_end_and_its_node(operator):
-    operator.world.hosts["w1"].engine._behaviour_of_image = lambda _: Behaviour(stop_seconds=3600)
-    await operator.run(f"{CREATE} --stop-grace-period 1h --constraint node.hostname==w1 ok:1")
+    await operator.run(f"{CREATE} --stop-grace-period 1h --constraint node.hostname==w1 slowstop:1")
     await operator.until_at_rest()
     cause = f"waits for the end of task {operator.running()[0].id[:12]} on w1"
 

@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.store.store import Transaction
-from tests.builders import NOW, a_network, a_service
+from tests.builders import NOW, a_network, a_service, a_task
 from tests.unit.control.fakes import (
     Desk,
     a_spec,
@@ -34,6 +34,20 @@ async def test_an_update_keeps_the_previous_spec_and_counts() -> None:
     assert after.previous_spec.task_template.container_spec.image == "nginx:1"
     assert after.spec_version.index == 2
     assert after.version.index > web.version.index
+
+
+@pytest.mark.parametrize(("has_task", "previous"), [(True, "nginx:1"), (False, "nginx:2")])
+async def test_scaling_keeps_an_update_that_the_orchestrator_has_not_begun_yet(has_task, previous) -> None:
+    desk = make_desk()
+    web = await created(desk, a_spec(image="nginx:1"))
+    if has_task:
+        await desk.store.update(lambda tx: tx.create(a_task(web, state=pb.TASK_STATE_RUNNING)))
+    web = await updated(desk, web, with_image(web, "nginx:2"))
+
+    web = await updated(desk, web, scaled(web, 5))
+
+    assert web.previous_spec.task_template.container_spec.image == previous
+    assert web.update_status.first_spec_version == (2 if has_task else 0)
 
 
 async def test_negative_generic_resources_are_refused_but_a_service_that_has_them_can_be_changed() -> None:
