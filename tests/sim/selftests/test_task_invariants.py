@@ -91,8 +91,7 @@ def test_a_second_writer_is_found(monkeypatch):
     ],
 )
 def test_an_early_stand_in_is_found(monkeypatch, settings, found):
-    for rule in ("_is_unique", "_has_data"):
-        monkeypatch.setattr(stand_ins, rule, lambda *_: False)
+    monkeypatch.setattr(stand_ins, "why_no_stand_in", lambda *_: "")
 
     assert found in violations(a_spec("one", constraints=ON_WORKERS, **settings), cut_off)
 
