@@ -18,12 +18,13 @@ from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.updatestate import PAUSED, UPDATING
+from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
+from swarmlet.control.resources.order_warnings import order_warnings
 from swarmlet.control.resources.revisions import (
     check_deployment,
     network_names,
@@ -55,6 +56,8 @@ from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
 from swarmlet.rules.project_files import folder_names, saved_files
 from swarmlet.rules.revision import (
+    IN_PROGRESS,
+    Revision,
     is_held_back,
     is_rotation,
     is_unseen,
@@ -163,9 +166,10 @@ class Services(ControlBase):
             elif request.promote:
                 changed = self._promoted(current)
             elif is_rollback:
-                changed = self._rolled_back(view, current)
+                changed = current if is_rolling_back(current) else self._rolled_back(view, current)
             else:
-                changed = with_spec(current, updated_spec(view, current, request.spec))
+                spec = updated_spec(view, current, request.spec)
+                changed = with_spec(_with_due_update(view, current, spec, self.now()), spec)
                 if view.feature_level < DEFERRED_DATA_LEVEL and _completes_data_update(current, changed):
                     changed.previous_spec.CopyFrom(current.previous_spec)
             if changed == current:
@@ -190,6 +194,12 @@ class Services(ControlBase):
         if not is_rollback:
             before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
             warnings += volume_warnings(before, after)
+        elif request.rollback == ROLLBACK_PREVIOUS and is_rolling_back(requested_for):
+            name = service.spec.name
+            warnings.append(
+                f"service {name} is being rolled back already, and that goes on. "
+                f'"swarmlet service rollback --to N {name}" goes to another revision'
+            )
         return pb.UpdateServiceResponse(service=self._shown(service), index=index, warnings=warnings)
 
     def _warnings(self, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
@@ -197,6 +207,7 @@ class Services(ControlBase):
         template = spec.task_template
         return [
             *data_warnings(self.store.view, spec, before),
+            *order_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
             *option_warnings(spec),
@@ -312,28 +323,36 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
     """The service with a new spec. An update without changes only resumes a paused one."""
     changed = deepcopy(current)
     is_changed = spec != current.spec
-    goes_on = (
-        current.update_status.state in UPDATING
-        and spec.task_template == current.spec.task_template
+    state = current.update_status.state
+    is_alike = (
+        spec.task_template == current.spec.task_template
         and spec.endpoint_spec == current.spec.endpoint_spec
         and spec.pre_start.steps == current.spec.pre_start.steps
-        and (spec.canary == current.spec.canary or current.update_status.state != pb.UPDATE_STATE_HELD)
+        and (spec.canary == current.spec.canary or state != pb.UPDATE_STATE_HELD)
     )
+    goes_on = state in UPDATING and is_alike
+    # Nor do placement rules, logins and routes make another release, which would not be watched.
+    goes_on |= state == pb.UPDATE_STATE_UPDATING and revision_digest(spec) == revision_digest(current.spec)
     # Scaling neither runs a failed pre_start again, nor resumes failed canaries.
     goes_on |= is_held_back(current) and _differ_in_mode_alone(spec, current.spec)
-    if not goes_on and (is_changed or current.update_status.state in PAUSED):
+    if not goes_on and (is_changed or state in PAUSED):
         # The rollout of the change writes a new one.
         changed.ClearField("update_status")
     if is_changed:
-        state = current.update_status.state
+        if goes_on and not changed.update_status.first_spec_version:
+            changed.update_status.first_spec_version = current.spec_version.index
         is_unproven = (
             state == pb.UPDATE_STATE_PAUSED
             or is_held_back(current)
             or (goes_on and state == pb.UPDATE_STATE_UPDATING)
         )
-        if not (is_unproven and current.HasField("previous_spec") and current.previous_spec != spec):
+        has_previous = current.HasField("previous_spec")
+        if not (is_unproven and has_previous and current.previous_spec != spec):
             # Otherwise, a rollback leads to what ran before, not to a spec that has just failed or still may.
             changed.previous_spec.CopyFrom(current.spec)
+            if goes_on and is_rolling_back(current) and not has_previous:
+                # Its absence shows that the rollback is automatic, which `status` reports.
+                changed.ClearField("previous_spec")
         elif goes_on and spec.mode != current.spec.mode:
             # Scaling a service while it is updated is not undone with the update.
             changed.previous_spec.mode.CopyFrom(spec.mode)
@@ -343,6 +362,22 @@ def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
         changed.spec_version.index = current.spec_version.index + 1
         note_replacement(changed, current.spec)
     return changed
+
+
+def _with_due_update(view: Tables, current: pb.Service, spec: pb.ServiceSpec, now: datetime) -> pb.Service:
+    """Begins an update that the orchestrator has not seen yet, so that a change right after it keeps it."""
+    is_new = current.update_status.state == pb.UPDATE_STATE_NONE and current.HasField("previous_spec")
+    if not is_new or spec == current.spec or is_job(spec.mode):
+        return current
+    if not revision_digest(current.previous_spec) != revision_digest(current.spec) == revision_digest(spec):
+        return current
+    tasks = filter(taskstate.is_desired_up, view.tasks.find("service", current.id))
+    if not any(map(Revision(current, view.nodes.get).is_outdated, tasks)):
+        return current
+    begun = deepcopy(current)
+    begun.update_status.state, begun.update_status.message = pb.UPDATE_STATE_UPDATING, IN_PROGRESS
+    begun.update_status.started_at.FromDatetime(now)
+    return begun
 
 
 def _completes_data_update(current: pb.Service, changed: pb.Service) -> bool:

@@ -7,8 +7,9 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.context import PlanContext, is_given_up, sort_slot
+from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.tasks import NodeFit
+from swarmlet.rules.convergence.slot_tasks import is_given_up
 from tests.builders import (
     NOW,
     a_service,
@@ -111,8 +112,9 @@ def test_an_update_stops_first_and_is_monitored_for_five_seconds_unless_its_sett
     default = context_of(WEB)
     own = context_of(a_service(update_config=config, canary={"wait_ns": 9 * 10**9}))
 
-    assert (default.starts_first, default.monitor) == (False, timedelta(seconds=5))
-    assert (own.starts_first, own.monitor, own.canary_wait) == (True, timedelta(0), timedelta(seconds=9))
+    assert (default.stops_first(pb.Task()), default.monitor) == (True, timedelta(seconds=5))
+    assert not own.stops_first(pb.Task())
+    assert (own.monitor, own.canary_wait) == (timedelta(0), timedelta(seconds=9))
 
 
 def test_an_update_replaces_every_task_only_once_it_has_passed_its_gate():
@@ -184,4 +186,4 @@ LAST = {"state": FAILED, "desired": SHUTDOWN, "spec": NEVER_RESTARTED}
 def test_a_slot_is_given_up_if_no_task_is_wanted_and_none_may_follow_the_last(tasks, expected):
     slot = sort_slot(context_of(WEB), [a_task(WEB, **fields) for fields in tasks])
 
-    assert is_given_up(slot) is expected
+    assert is_given_up(slot.tasks) is expected
