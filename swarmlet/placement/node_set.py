@@ -95,8 +95,10 @@ class NodeInfo:
         if is_occupying(task):
             self._usages[task_id] = usage = Usage.of(task, task.assigned_generic_resources)
             self._adjust_reserved(usage, 1)
-        elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED) and not task.one_off:
-            self._failures[task_id] = _revision(task), ended_at(task)
+        elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED):
+            # A one-off task's failure says nothing about a revision.
+            revision = (task.service_id, -1) if task.one_off else _revision(task)
+            self._failures[task_id] = revision, ended_at(task)
 
     def _remove(self, task_id: str) -> None:
         self._failures.pop(task_id, None)
@@ -140,6 +142,10 @@ class NodeInfo:
         """Whether a task here has the port on that address of the node; if it is empty, on any."""
         used = self._host_ports.get(port, Counter())
         return (used[""] + used[address] if address else used.total()) > 0
+
+    def has_failed(self, service_id: str) -> bool:
+        """Whether any task of the service that the swarm remembers has failed here."""
+        return any(of == service_id for (of, _), _ in self._failures.values())
 
     def recent_failures(self, task: pb.Task, now: datetime) -> int:
         """How often the task's revision of its service failed here lately."""

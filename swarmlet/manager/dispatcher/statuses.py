@@ -20,7 +20,9 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.taskcause import has_cause
 from swarmlet.manager.dispatcher.session import Session
+from swarmlet.rules.rejections import is_excused
 from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables, slot_key
 from swarmlet.util.histogram import SIZES, Histogram
 from swarmlet.util.task_set import TaskSet
 
@@ -166,10 +168,14 @@ def _accepts(task: pb.Task | None, node_id: str, status: pb.TaskStatus) -> TypeG
 
 def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
     """What to store for a status that the agent reports, given what the managers know of the task."""
-    if taskstate.is_to_run(task.desired_state):
+    if taskstate.is_to_run(task.desired_state) and not task.status.interrupted:
         return status
     stored = pb.TaskStatus()
     stored.CopyFrom(status)
+    if task.status.interrupted:
+        # Agents repeat their reports, and do not know which rejections were excused.
+        stored.interrupted = True
+        return stored
     # No other task follows one that is not restarted, so it alone can say how its slot has ended.
     is_last = task.may_return and task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
     if status.state == pb.TASK_STATE_FAILED and not is_last:
@@ -194,5 +200,14 @@ def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> C
             if status.state == pb.TASK_STATE_RUNNING and not changed.HasField("running_since"):
                 # By the managers' clock, as updates are monitored by this time: an agent's may be hours off.
                 changed.running_since.FromDatetime(now)
+            if not taskstate.is_terminal(task.status.state) and _is_excused(transaction.view, changed):
+                changed.status.interrupted = True
 
     return edit
+
+
+def _is_excused(view: Tables, task: pb.Task) -> bool:
+    service = view.services.get(task.service_id) if task.status.err else None
+    return service is not None and is_excused(
+        task, service, view.tasks.find("slot", slot_key(task)), view.nodes
+    )

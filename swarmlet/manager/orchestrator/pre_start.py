@@ -2,7 +2,7 @@
 
 A step's task is created in the same transaction that notes it in the gate, and only when all earlier ones
 of the service are known to have ended: no leader runs a step a second time beside the first. A step that
-fails is not repeated until a user deploys again.
+fails is not repeated until a user deploys again, unless its node has rejected it and another may take it.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchange
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.privileges import spec_refusal
+from swarmlet.rules.rejections import cause_of
 from swarmlet.rules.revision import IN_PROGRESS
 from swarmlet.store.authors import acting_as, current_author
 from swarmlet.store.one_off import one_off_task, override, place
@@ -68,10 +69,13 @@ def _watch(s: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> None:
         since, verb, limit_ns = task.created_at, "start", max(limit_ns, PRE_START_TIMEOUT_NS)
     if status.state == pb.TASK_STATE_COMPLETE:
         plan.edits.append(_succeed(s))
+    elif status.interrupted and cause_of(task):
+        plan.edits.append(_try_again(s))
     elif is_terminal(status.state):
         late = f"it did not {verb} within {format_duration(limit_ns)}"
         reason = (status.err or status.message) if is_to_run(task.desired_state) else late
-        plan.edits.append(_fail(s, reason, status.output))
+        where = f" (on {s.view.hostname(task.node_id)})" if cause_of(task) else ""
+        plan.edits.append(_fail(s, reason + where, status.output))
     elif status.state < pb.TASK_STATE_ASSIGNED and status.err:
         if _has_passed(s, time_of(task.created_at), NO_NODE_MAX, plan):
             plan.edits.append(_fail(s, status.err))
@@ -146,6 +150,13 @@ def _use_image(spec: pb.TaskSpec, image: str) -> None:
         container.ClearField("pull_auth")
     container.image, container.user = image, ""
     del container.command[:], spec.placement.platforms[:]
+
+
+@edit
+def _try_again(tx: Transaction, s: PlanContext) -> None:
+    if (service := unchanged_service(tx, s.service)) is not None:
+        with tx.edit(service) as changed:
+            changed.gate.ClearField("step_task_id")
 
 
 @edit

@@ -3,7 +3,8 @@
 A task is deleted once it is meant to be removed and has stopped (or was never assigned to a node). Of each
 slot the newest tasks that ended stay, as many as the cluster's task history says; more when the restart
 policy counts them, and at least one as long as an update needs to see which task was replaced. The
-completed tasks of a job's run stay until there is another run.
+completed tasks of a job's run stay until there is another run, and excused rejections while they are
+remembered (`rules.rejections`).
 
 Keys: a slot's key; ("service", id) for all slots of a service, or of all services if the id is empty, when
 less may be kept of them; ("node", id) for a node that is down or was removed.
@@ -20,6 +21,7 @@ from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, ne
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.rejections import cause_of, remembered
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import ObjectChange
@@ -131,8 +133,16 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         attempts = service.spec.task_template.restart_policy.max_attempts
         # The restart policy counts these, even if many others had to leave drained nodes since.
         counted = [task.id for task in history if attempts and ended_by_itself(task)][-attempts - 1 :]
-        forgotten += (task for task in history[: len(history) - kept] if task.id not in counted)
+        needed = {*counted, *_excused_rejections(service, tasks)}
+        forgotten += (task for task in history[: len(history) - kept] if task.id not in needed)
     return [_forget(task.id) for task in forgotten]
+
+
+def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
+    """Returns the ids of the tasks that show which nodes cannot run the service."""
+    shown = (task for task in tasks if task.status.interrupted or not cause_of(task))
+    found = remembered(shown, service.spec.task_template, service.spec.endpoint_spec)
+    return [task.id for task in found.values()]
 
 
 def _history_kept(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> int:

@@ -7,7 +7,7 @@ The cost of a pass depends on the tasks that wait and the nodes, not on the task
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Container, Generator, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -31,6 +31,7 @@ from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
+from swarmlet.rules.rejections import remembered
 from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
 from swarmlet.store.store import Transaction
@@ -290,14 +291,19 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
     candidates = [account for account in candidates if account.id not in unmounted]
     pipeline = Pipeline(group[0])
     replaced = replaced_on_nodes(p.view, group)
-    tree = Branch(group[0], candidates, spread_labels(group[0]), replaced)
+    turns = _turns(p, group[0])
+    tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns)
     yield from tree.grow(pipeline, p.now)
     for task in group:
         binding = p.bindings.of(task)
         if binding.node_id or binding.problem:
             # A task before it has just claimed the volume, which has the waiting tasks planned again.
             continue
-        reservation = (yield from tree.take(task, pipeline)) or _in_place(p.view, task, p.node_set)
+        reservation = yield from tree.take(task, pipeline)
+        if reservation is None:
+            reservation = _in_place(p.view, task, p.node_set)
+        elif reservation.account.id in turns:
+            reservation = _in_place_instead(p, reservation, turns)
         if reservation is not None and reservation.account.id in unmounted:
             reservation.account.release(reservation)
             reservation = None
@@ -313,6 +319,26 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
             )
         else:
             yield from _set_pending_reason(p, task, pipeline.explain())
+
+
+def _turns(p: _Pass, task: pb.Task) -> dict[str, int]:
+    """Returns the nodes that have rejected what the task asks for, and when each got its last task."""
+    if task.node_id or not any(each.has_failed(task.service_id) for each in p.node_set.accounts.values()):
+        return {}
+    tasks = p.view.tasks_of(task.service_id)
+    turns = dict.fromkeys(remembered(tasks, task.spec, task.endpoint.spec), 1)
+    for other in (other for other in tasks if other.node_id in turns):
+        turns[other.node_id] = max(turns[other.node_id], other.created_at.ToNanoseconds())
+    return turns
+
+
+def _in_place_instead(p: _Pass, chosen: Reservation, rejecting: Container[str]) -> Reservation:
+    """Prefers the place of the task's predecessor to the room on a node that has rejected such a task."""
+    old = predecessor_of(p.view, chosen.task)
+    in_place = None if old is None or old.node_id in rejecting else _in_place(p.view, chosen.task, p.node_set)
+    if in_place is not None:
+        chosen.account.release(chosen)
+    return in_place or chosen
 
 
 def _without_share(binding: Binding, who: str) -> str:

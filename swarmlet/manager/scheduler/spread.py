@@ -3,8 +3,8 @@
 Placement preferences make a tree: each level divides the nodes by the value of a label, and a task goes to
 the branch with the fewest tasks of its service. In a branch it goes to the node with the fewest tasks of the
 service, then the fewest tasks; ties are broken by a hash, always in the same way. Nodes on which the service
-keeps failing come last, and before them the impaired ones: those whose disk is nearly full, and those that
-the others cannot reach.
+keeps failing come last. Before them come, in turn, those that have rejected what the task asks for, and
+before these the impaired ones: those whose disk is nearly full, and those that the others cannot reach.
 
 All nodes are ranked, but the filters see only those that come first: the cost of checks follows the tasks.
 """
@@ -12,6 +12,7 @@ All nodes are ranked, but the filters see only those that come first: the cost o
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from datetime import datetime
 
@@ -28,7 +29,8 @@ FAILURES_MAX = 5
 
 NODES_AT_A_TIME = 100
 
-_Rank = tuple[int, bool, int, int, bytes]
+_Rank = tuple[int, int, bool, int, int, bytes]
+"""Failures, turn after a rejection, whether impaired, tasks of the service, all tasks, tie breaker."""
 
 
 class Branch:
@@ -40,10 +42,12 @@ class Branch:
         accounts: Iterable[NodeInfo],
         preferences: list[str],
         replaced: Mapping[str, int],
+        turns: dict[str, int],
     ) -> None:
         """Empty until `grow` has looked at the nodes.
 
-        `replaced` are, by node, the tasks whose place the new ones take: no reason to avoid a node.
+        `replaced` are, by node, the tasks whose place the new ones take: no reason to avoid a node. `turns`
+        has the nodes that have rejected what the task asks for, with a number that is lower for earlier ones.
         """
         self._task = task
         self._service_id = task.service_id
@@ -51,6 +55,7 @@ class Branch:
         self._heap: list[tuple[_Rank, NodeInfo]] = []
         self._accounts = list(accounts)
         self._replaced = replaced
+        self._turns = turns
         self.tasks = 0
         """Of the service; only counted if there are other branches."""
         if preferences:
@@ -59,7 +64,7 @@ class Branch:
                 groups.setdefault(node_fact(account.node, preferences[0]) or "", []).append(account)
             self._accounts = []
             for _, group in sorted(groups.items()):
-                self._children.append(Branch(task, group, preferences[1:], replaced))
+                self._children.append(Branch(task, group, preferences[1:], replaced, turns))
                 self._children[-1].tasks = sum(map(self._own_tasks, group))
 
     def grow(self, pipeline: Pipeline, now: datetime) -> Iterator[None]:
@@ -77,9 +82,7 @@ class Branch:
 
     def take(self, task: pb.Task, pipeline: Pipeline) -> Generator[None, None, Reservation | None]:
         """Returns the best node that still passes, with the task booked on it; None when there is none."""
-        for child in sorted(
-            self._children, key=lambda child: (child._has_only_impaired_nodes(), child.tasks)
-        ):
+        for child in sorted(self._children, key=lambda child: (child._handicap(), child.tasks)):
             reservation = yield from child.take(task, pipeline)
             if reservation is not None:
                 self.tasks += 1
@@ -89,6 +92,8 @@ class Branch:
         (failures, *_), account = self._heap[0]
         reservation = account.reserve(task)
         self.tasks += 1
+        if account.id in self._turns:
+            self._turns[account.id] = max(self._turns.values()) + 1
         heapq.heapreplace(self._heap, (self._rank(account, failures), account))
         yield from self._drop_unfit(pipeline)
         return reservation
@@ -103,6 +108,7 @@ class Branch:
     def _rank(self, account: NodeInfo, failures: int) -> _Rank:
         return (
             failures,
+            self._turns.get(account.id, 0),
             (account.is_nearly_full or account.is_unreachable) and not self._has_data_on(account),
             self._own_tasks(account),
             account.tasks - self._replaced.get(account.id, 0),
@@ -113,13 +119,14 @@ class Branch:
         """Whether the node has one of the task's volumes: it is then used even if it is impaired."""
         return not set(volume_names(self._task)).isdisjoint(account.node.description.volumes.names)
 
-    def _has_only_impaired_nodes(self) -> bool:
+    def _handicap(self) -> tuple[float, bool]:
+        """Returns the turn of the branch's best node, and whether that node is impaired."""
         if self._children:
-            return all(child._has_only_impaired_nodes() for child in self._children)
+            return min(child._handicap() for child in self._children)
         if not self._heap:
-            return True
-        (_, is_impaired, *_), _ = self._heap[0]
-        return is_impaired
+            return math.inf, True
+        (_, turn, is_impaired, *_), _ = self._heap[0]
+        return turn, is_impaired
 
     def _own_tasks(self, account: NodeInfo) -> int:
         count = account.tasks_by_service.get(self._service_id, 0)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.enum_names import word_of
+from swarmlet.rules.rejections import cause_of
 from swarmlet.util.quantities import format_duration
 
 REASONS_MAX = 5
@@ -21,6 +22,12 @@ def reason_of(task: pb.Task) -> str:
     if task.status.state == pb.TASK_STATE_COMPLETE:
         return "its command ended with exit code 0, but a service's command must keep running"
     return "it ended without giving a reason"
+
+
+def name_with_node(name: str, failed: pb.Task | None, node_of: Callable[[str], pb.Node | None]) -> str:
+    """Adds the node to a replica's name, if its task has failed for something that this node lacks."""
+    node = node_of(failed.node_id) if failed is not None and failed.slot and cause_of(failed) else None
+    return name if node is None else f"{name} on {node.description.hostname}"
 
 
 def state_of(task: pb.Task) -> str:

@@ -29,7 +29,7 @@ def account(name, own=0, others=0, *, failures=0, zone="", rack="", is_full=Fals
 
 def spread(count, *accounts, over=(), replaced=None):
     """How many of `count` new tasks each node gets."""
-    tree, pipeline, chosen = Branch(TASK, accounts, list(over), replaced or {}), Pipeline(TASK), Counter()
+    tree, pipeline, chosen = Branch(TASK, accounts, list(over), replaced or {}, {}), Pipeline(TASK), Counter()
 
     def steps():
         yield from tree.grow(pipeline, NOW)
@@ -115,7 +115,7 @@ def test_a_zone_gets_its_share_while_it_has_a_healthy_node(over, neighbour, expe
     [(99, {}, 0), (100, {}, 1), (200, {}, 2), (100, DOWN, 2), (101, DOWN, 3)],
 )
 def test_planning_may_pause_for_each_hundred_nodes_that_it_ranks_or_rejects(count, fields, pauses):
-    tree = Branch(TASK, [account("n1", **fields)] * count, [], {})
+    tree = Branch(TASK, [account("n1", **fields)] * count, [], {}, {})
 
     assert len(list(tree.grow(Pipeline(TASK), NOW))) == pauses
 

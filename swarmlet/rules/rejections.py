@@ -1,0 +1,109 @@
+"""What a node could not run because it lacks something that other nodes may have, such as a folder.
+
+The memory is the ended tasks themselves. The scheduler avoids their nodes, the reaper keeps them, and the
+leader does not hold such a rejection against the service while another node is left to try.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import has_run
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.departure import takes_tasks
+
+NODES_TRIED_MAX = 5
+"""For what no task of the slot has had yet: it may be a typing error, which every node rejects."""
+
+
+class Cause(NamedTuple):
+    words: tuple[str, ...]
+    """Those of the engine or the runtime, of which the task's error has one."""
+    demand: Callable[[pb.TaskSpec, pb.EndpointSpec], object]
+    """The settings that ask for it. While they stay the same, so does the cause."""
+
+    def is_same_for(self, task: pb.Task, spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> bool:
+        # A forced update is how users ask for another try.
+        is_forced = task.spec.force_update != spec.force_update
+        return not is_forced and self.demand(task.spec, task.endpoint.spec) == self.demand(spec, endpoint)
+
+
+def _mounts(spec: pb.TaskSpec, kind: pb.MountType.ValueType) -> list[pb.Mount]:
+    return [mount for mount in spec.container_spec.mounts if mount.type == kind]
+
+
+_CAUSES = (
+    Cause(("bind source path does not exist",), lambda spec, _: _mounts(spec, pb.MOUNT_TYPE_BIND)),
+    Cause(("failed to mount local volume",), lambda spec, _: _mounts(spec, pb.MOUNT_TYPE_VOLUME)),
+    Cause(("requires Docker Engine", "runtime cannot mount"), lambda spec, _: spec.container_spec.mounts),
+    Cause(("No such image: ",), lambda spec, _: (spec.container_spec.image, spec.container_spec.pull_auth)),
+    Cause(("error gathering device information",), lambda spec, _: spec.container_spec.privileges.devices),
+    Cause(
+        ("could not select device driver",), lambda spec, _: spec.container_spec.privileges.device_requests
+    ),
+    Cause(("address already in use", "port is already allocated"), lambda _, endpoint: endpoint.ports),
+)
+
+
+def cause_of(task: pb.Task) -> Cause | None:
+    """Returns what the task's node lacked for it; None if it has not ended for a reason of that kind."""
+    status = task.status
+    if status.state not in (pb.TASK_STATE_REJECTED, pb.TASK_STATE_FAILED) or _has_started(task):
+        return None
+    # The output of a program, or of its health check, may have any words.
+    error = "" if status.err.startswith("task: ") else status.err
+    return next((cause for cause in _CAUSES for words in cause.words if words in error), None)
+
+
+def remembered(tasks: Iterable[pb.Task], spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> dict[str, pb.Task]:
+    """Returns, by node id, the last of the tasks that was rejected for something that the spec asks for too.
+
+    Once a node has run what it had rejected, somebody has mended that, and perhaps on all nodes. Earlier
+    rejections of it are then forgotten, or all replicas would go to that one node.
+    """
+    found: dict[Cause, dict[str, pb.Task]] = {}
+    for task in sorted(tasks, key=lambda task: task.created_at.ToNanoseconds()):
+        if cause := cause_of(task):
+            if cause.is_same_for(task, spec, endpoint):
+                found.setdefault(cause, {})[task.node_id] = task
+        elif found and _has_started(task):
+            for cause, by_node in found.items():
+                if task.node_id in by_node and cause.is_same_for(task, spec, endpoint):
+                    by_node.clear()
+    return {node_id: task for by_node in found.values() for node_id, task in by_node.items()}
+
+
+def is_excused(task: pb.Task, service: pb.Service, slot: Sequence[pb.Task], nodes: Iterable[pb.Node]) -> bool:
+    """Whether the task, which has just ended, was rejected while another node is left to try.
+
+    `slot` are the tasks of its slot. The scheduler returns to a node only if no other one can take the task,
+    so a node's second rejection is never excused.
+    """
+    cause = cause_of(task)
+    is_restarted = task.spec.restart_policy.condition != pb.RESTART_CONDITION_NONE
+    if cause is None or not task.slot or not (is_restarted or task.one_off == pb.ONE_OFF_PRE_START):
+        return False
+    others = [other for other in slot if other.id != task.id]
+    started = [other for other in others if _has_started(other)]
+    # Each update, and each task that has run, begins another round of attempts.
+    stamps = (service.update_status.started_at, *(other.created_at for other in started))
+    created = task.created_at.ToNanoseconds()
+    since = max((at for stamp in stamps if (at := stamp.ToNanoseconds()) <= created), default=0)
+    tried = {
+        other.node_id for other in others if other.created_at.ToNanoseconds() >= since and cause_of(other)
+    }
+    if task.node_id in tried:
+        return False
+    tried.add(task.node_id)
+    demand = cause.demand(task.spec, task.endpoint.spec)
+    has_worked = any(cause.demand(other.spec, other.endpoint.spec) == demand for other in started)
+    constraints = task.spec.placement.constraints
+    return (has_worked or len(tried) < NODES_TRIED_MAX) and any(
+        node.id not in tried and takes_tasks(node) and node_matches(constraints, node) for node in nodes
+    )
+
+
+def _has_started(task: pb.Task) -> bool:
+    return has_run(task) or task.status.state == pb.TASK_STATE_COMPLETE
