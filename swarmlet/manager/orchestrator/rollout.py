@@ -47,6 +47,7 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.convergence.task_errors import name_with_node
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.rules.revision import IN_PROGRESS
 from swarmlet.rules.writers import rollback_refusal
@@ -385,6 +386,7 @@ def _reason(s: PlanContext, failed: pb.Task) -> str:
     # A global service's tasks are named by the ids of their nodes, which mean nothing to users.
     hostname = node.description.hostname if node is not None else ""
     name = f"{failed.service_name} on {hostname}" if hostname and not failed.slot else failed.name
+    name = name_with_node(name, failed, s.view.nodes.get)
     if failed.status.state == pb.TASK_STATE_COMPLETE:
         return f"{name}: ended after its start, with exit code 0"
     return f"{name}: {failed.status.err.strip().rstrip('.') or 'failed without a reason'}"

@@ -42,6 +42,7 @@ from swarmlet.rules.convergence.slot_tasks import (
 from swarmlet.rules.convergence.task_errors import (
     describe_outcome,
     format_failures,
+    name_with_node,
     reason_of,
     state_of,
     together,
@@ -417,7 +418,9 @@ class Convergence:
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
-            slot.trouble = _describe_problem(slot, max(failed, key=age_of, default=None))
+            last = max(failed, key=age_of, default=None)
+            slot.trouble = _describe_problem(slot, last)
+            slot.name = name_with_node(slot.name, last, lambda node_id: self._nodes().get(node_id))
         is_to_end = self._must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
         slot.is_settled = slot.is_up and is_steady
