@@ -20,6 +20,7 @@ from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
 from swarmlet.placement.generic import ResourcePool, wanted_by
 from swarmlet.rules.broken_paths import Report, cuts
 from swarmlet.rules.departure import restart_grace_seconds, takes_tasks
+from swarmlet.rules.rejections import cause_of
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)
@@ -76,6 +77,7 @@ class NodeInfo:
         self._versions: dict[str, int] = {}
         self._usages: dict[str, Usage] = {}
         self._failures: dict[str, tuple[_Revision, datetime]] = {}
+        self._rejected_services: dict[str, str] = {}
         self.update(tasks)
 
     def update(self, tasks: Iterable[pb.Task]) -> None:
@@ -96,12 +98,14 @@ class NodeInfo:
             self._usages[task_id] = usage = Usage.of(task, task.assigned_generic_resources)
             self._adjust_reserved(usage, 1)
         elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED):
-            # A one-off task's failure says nothing about a revision.
-            revision = (task.service_id, -1) if task.one_off else _revision(task)
-            self._failures[task_id] = revision, ended_at(task)
+            if not task.one_off:
+                self._failures[task_id] = _revision(task), ended_at(task)
+            if cause_of(task):
+                self._rejected_services[task_id] = task.service_id
 
     def _remove(self, task_id: str) -> None:
         self._failures.pop(task_id, None)
+        self._rejected_services.pop(task_id, None)
         if (usage := self._usages.pop(task_id, None)) is not None:
             self._adjust_reserved(usage, -1)
 
@@ -143,9 +147,9 @@ class NodeInfo:
         used = self._host_ports.get(port, Counter())
         return (used[""] + used[address] if address else used.total()) > 0
 
-    def has_failed(self, service_id: str) -> bool:
-        """Whether any task of the service that the swarm remembers has failed here."""
-        return any(of == service_id for (of, _), _ in self._failures.values())
+    def has_rejected(self, service_id: str) -> bool:
+        """Whether the node has lacked something for a task of the service: see `rules.rejections`."""
+        return service_id in self._rejected_services.values()
 
     def recent_failures(self, task: pb.Task, now: datetime) -> int:
         """How often the task's revision of its service failed here lately."""

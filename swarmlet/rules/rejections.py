@@ -6,7 +6,7 @@ leader does not hold such a rejection against the service while another node is 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.api import pb
@@ -23,11 +23,6 @@ class Cause(NamedTuple):
     """Those of the engine or the runtime, of which the task's error has one."""
     demand: Callable[[pb.TaskSpec, pb.EndpointSpec], object]
     """The settings that ask for it. While they stay the same, so does the cause."""
-
-    def is_same_for(self, task: pb.Task, spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> bool:
-        # A forced update is how users ask for another try.
-        is_forced = task.spec.force_update != spec.force_update
-        return not is_forced and self.demand(task.spec, task.endpoint.spec) == self.demand(spec, endpoint)
 
 
 def _mounts(spec: pb.TaskSpec, kind: pb.MountType.ValueType) -> list[pb.Mount]:
@@ -57,22 +52,36 @@ def cause_of(task: pb.Task) -> Cause | None:
     return next((cause for cause in _CAUSES for words in cause.words if words in error), None)
 
 
-def remembered(tasks: Iterable[pb.Task], spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> dict[str, pb.Task]:
-    """Returns, by node id, the last of the tasks that was rejected for something that the spec asks for too.
+class Rejections:
+    """The last task that each node has rejected for something that a spec asks for too.
 
     Once a node has run what it had rejected, somebody has mended that, and perhaps on all nodes. Earlier
     rejections of it are then forgotten, or all replicas would go to that one node.
     """
-    found: dict[Cause, dict[str, pb.Task]] = {}
-    for task in sorted(tasks, key=lambda task: task.created_at.ToNanoseconds()):
+
+    def __init__(self, spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> None:
+        self._spec = spec
+        self._endpoint = endpoint
+        self._by_cause: dict[Cause, dict[str, pb.Task]] = {}
+
+    def __iter__(self) -> Iterator[pb.Task]:
+        return (task for by_node in self._by_cause.values() for task in by_node.values())
+
+    def add(self, task: pb.Task) -> None:
+        """Takes the next of the service's tasks, from the oldest to the newest."""
         if cause := cause_of(task):
-            if cause.is_same_for(task, spec, endpoint):
-                found.setdefault(cause, {})[task.node_id] = task
-        elif found and _has_started(task):
-            for cause, by_node in found.items():
-                if task.node_id in by_node and cause.is_same_for(task, spec, endpoint):
-                    by_node.clear()
-    return {node_id: task for by_node in found.values() for node_id, task in by_node.items()}
+            if self._asks_for_same(task, cause):
+                self._by_cause.setdefault(cause, {})[task.node_id] = task
+            return
+        for cause, by_node in self._by_cause.items():
+            if task.node_id in by_node and _has_started(task) and self._asks_for_same(task, cause):
+                by_node.clear()
+
+    def _asks_for_same(self, task: pb.Task, cause: Cause) -> bool:
+        # A forced update is how users ask for another try.
+        if task.spec.force_update != self._spec.force_update:
+            return False
+        return cause.demand(task.spec, task.endpoint.spec) == cause.demand(self._spec, self._endpoint)
 
 
 def is_excused(task: pb.Task, service: pb.Service, slot: Sequence[pb.Task], nodes: Iterable[pb.Node]) -> bool:

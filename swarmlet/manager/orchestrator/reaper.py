@@ -21,7 +21,7 @@ from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, ne
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import age_order, ended_by_itself, shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.rejections import cause_of, remembered
+from swarmlet.rules.rejections import Rejections, cause_of
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import ObjectChange
@@ -140,9 +140,11 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
 
 def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
     """Returns the ids of the tasks that show which nodes cannot run the service."""
-    shown = (task for task in tasks if task.status.interrupted or not cause_of(task))
-    found = remembered(shown, service.spec.task_template, service.spec.endpoint_spec)
-    return [task.id for task in found.values()]
+    rejections = Rejections(service.spec.task_template, service.spec.endpoint_spec)
+    for task in sorted(tasks, key=age_order):
+        if task.status.interrupted or not cause_of(task):
+            rejections.add(task)
+    return [task.id for task in rejections]
 
 
 def _history_kept(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> int:

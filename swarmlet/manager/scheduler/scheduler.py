@@ -31,7 +31,7 @@ from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
-from swarmlet.rules.rejections import remembered
+from swarmlet.rules.rejections import Rejections
 from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
 from swarmlet.store.store import Transaction
@@ -42,6 +42,7 @@ from swarmlet.store.watch import ObjectChange
 from swarmlet.util.quantities import format_duration
 
 KEY = "schedule"
+TASKS_AT_A_TIME = 200
 ASSIGNED_MESSAGE = "scheduler assigned task to node"
 CONFIRMED_MESSAGE = "scheduler confirmed task can run on preassigned node"
 
@@ -291,7 +292,7 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
     candidates = [account for account in candidates if account.id not in unmounted]
     pipeline = Pipeline(group[0])
     replaced = replaced_on_nodes(p.view, group)
-    turns = _turns(p, group[0])
+    turns = yield from _turns(p, group[0])
     tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns)
     yield from tree.grow(pipeline, p.now)
     for task in group:
@@ -321,15 +322,18 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
             yield from _set_pending_reason(p, task, pipeline.explain())
 
 
-def _turns(p: _Pass, task: pb.Task) -> dict[str, int]:
-    """Returns the nodes that have rejected what the task asks for, and when each got its last task."""
-    if task.node_id or not any(each.has_failed(task.service_id) for each in p.node_set.accounts.values()):
+def _turns(p: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int]]:
+    """Returns the nodes that have rejected what the task asks for, numbered by when they last got a task."""
+    if task.node_id or not any(each.has_rejected(task.service_id) for each in p.node_set.accounts.values()):
         return {}
-    tasks = p.view.tasks_of(task.service_id)
-    turns = dict.fromkeys(remembered(tasks, task.spec, task.endpoint.spec), 1)
-    for other in (other for other in tasks if other.node_id in turns):
-        turns[other.node_id] = max(turns[other.node_id], other.created_at.ToNanoseconds())
-    return turns
+    rejections, turns = Rejections(task.spec, task.endpoint.spec), {}
+    tasks = sorted(p.view.tasks_of(task.service_id), key=lambda t: (t.created_at.seconds, t.created_at.nanos))
+    for number, other in enumerate(tasks, start=1):
+        rejections.add(other)
+        turns[other.node_id] = number
+        if number % TASKS_AT_A_TIME == 0:
+            yield
+    return {each.node_id: turns[each.node_id] for each in rejections}
 
 
 def _in_place_instead(p: _Pass, chosen: Reservation, rejecting: Container[str]) -> Reservation:

@@ -114,12 +114,14 @@ async def test_a_task_takes_the_place_of_its_predecessor_rather_than_go_back(ope
 
 @story(swarm)
 async def test_a_folder_that_is_written_is_pinned_where_it_exists(operator):
-    for able, other in (("w0", "w1"), ("w1", "w0")):
-        operator.lacking = {other}
-        mount = f"type=bind,source=/site/{able},target=/site"
-        await succeeds(operator, f"{CREATE}-{able} --wait-timeout 20s --pin-volumes --mount {mount} ok:1")
+    await succeeds(operator, f"{CREATE}-other --constraint node.id==w1 ok:1")
+    operator.lacking = {"w0"}
+    mount = "type=bind,source=/site,target=/site"
 
-    assert [task.node_id for task in operator.running()] == ["w0", "w1"]
+    await succeeds(operator, f"{CREATE} --wait-timeout 20s --pin-volumes --mount {mount} ok:1")
+
+    assert (placed(operator), operator.rejected) == ({"w1": 2}, ["w0"])
+    assert [claim.spec.node_id for claim in operator._view.volume_claims] == ["w1"]
 
 
 @story(swarm, {"workers": 2}, {"workers": 7})
