@@ -73,6 +73,8 @@ DATA_FOLDERS_LEVEL = 7
 
 They also report the first write to an empty volume at once, and not only when its task ends.
 """
+STOP_SETTINGS_LEVEL = 8
+"""Nodes of this level stop a task by the settings that come with the order to stop."""
 
 
 class VersionTooOld(FailedPrecondition):

@@ -2022,17 +2022,21 @@ class RemoveNetworkRequest(_message.Message):
 
     OPERATION_ID_FIELD_NUMBER: _builtins.int
     NETWORK_ID_FIELD_NUMBER: _builtins.int
+    NO_WAIT_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     network_id: _builtins.str
+    no_wait: _builtins.bool
+    """Refuse at once while tasks on it are still stopping."""
     def __init__(
         self,
         *,
         operation_id: _builtins.str = ...,
         network_id: _builtins.str = ...,
+        no_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_id", b"network_id", "operation_id", b"operation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network_id", b"network_id", "no_wait", b"no_wait", "operation_id", b"operation_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
