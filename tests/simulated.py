@@ -18,6 +18,7 @@ from pathlib import Path
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
+from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
 from swarmlet.runtime.container_state import raise_for_exit
 from swarmlet.runtime.process.execution import NEWS, Attachment
@@ -258,8 +259,7 @@ class SimulatedController:
             task.end(0)
             return
         self._runtime.on_stopping(self._spec.id)
-        spec = self._spec.spec.container_spec
-        grace_seconds = spec.stop_grace_period_ns / 1e9 if spec.HasField("stop_grace_period_ns") else 10.0
+        grace_seconds = grace_period_ns(self._spec) / 1e9
         if task.behaviour.stop_seconds:
             await asyncio.sleep(min(task.behaviour.stop_seconds, grace_seconds))
         task.end(0 if task.behaviour.stop_seconds <= grace_seconds else _KILLED_EXIT_CODE)

@@ -203,6 +203,10 @@ class Worker:
             return
         # Managers add the volumes that they have claimed for its slot since it started.
         machine.task.unnamed_volumes.extend(task.unnamed_volumes[len(machine.task.unnamed_volumes) :])
+        machine.task.stop_signal, machine.task.stop_grace_period_ns = (
+            task.stop_signal,
+            task.stop_grace_period_ns,
+        )
         if task.desired_state > machine.desired:
             machine.desire(task.desired_state)
             self._note(machine)

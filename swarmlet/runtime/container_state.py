@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from swarmlet.api import pb
+from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.runtime.base import TaskFailed, TaskResources
 from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
@@ -81,8 +82,8 @@ class Controller:
             self._wait_reasons.remove(reason)
 
     def _waiting_for_exit(self) -> AbstractContextManager[None]:
-        seconds = stop_grace_seconds_of(self._task.spec.container_spec)
-        return self._waiting_for(f"its program to exit, for up to {format_duration(int(seconds * 1e9))}")
+        period = format_duration(grace_period_ns(self._task))
+        return self._waiting_for(f"its program to exit, for up to {period}")
 
     async def shutdown(self) -> None:
         raise NotImplementedError
@@ -137,7 +138,3 @@ def _one_line(output: str) -> str:
     """The end of a program's output, where the reason usually is, without what controls a terminal."""
     text = " ".join("".join(c if c.isprintable() else " " for c in output).split())
     return text if len(text) <= _HEALTH_OUTPUT_LENGTH_MAX else f"...{text[-_HEALTH_OUTPUT_LENGTH_MAX:]}"
-
-
-def stop_grace_seconds_of(spec: pb.ContainerSpec) -> float:
-    return spec.stop_grace_period_ns / 1e9 if spec.HasField("stop_grace_period_ns") else 10.0

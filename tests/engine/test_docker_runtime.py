@@ -133,9 +133,14 @@ async def test_container_is_named_labelled_and_set_up_as_asked(
     assert found["State"]["Pid"] == status_of(controller).pid
 
 
-async def test_shutdown_sends_the_stop_signal(daemon: Daemon) -> None:
+@pytest.mark.parametrize("comes_with_the_order", [False, True])
+async def test_shutdown_sends_the_stop_signal(daemon: Daemon, comes_with_the_order: bool) -> None:
     script = "trap 'echo bye; exit 0' USR1; echo ready; while :; do sleep 0.05; done"
-    controller = await started(daemon(), make_task("sh", "-c", script, stop_signal="USR1"))
+    own = {"stop_grace_period_ns": 1} if comes_with_the_order else {"stop_signal": "USR1"}
+    task = make_task("sh", "-c", script, **own)
+    controller = await started(daemon(), task)
+    if comes_with_the_order:
+        task.stop_signal, task.stop_grace_period_ns = "USR1", 60 * 10**9
 
     async def ready() -> bool:
         return "ready" in await output_of(controller)

@@ -20,6 +20,7 @@ from swarmlet.api import pb
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.rules.engineoptions import newer_options
+from swarmlet.rules.stop_settings import grace_period_ns, stop_signal
 from swarmlet.rules.volumes import volume_names
 from swarmlet.runtime.base import (
     Execution,
@@ -30,7 +31,7 @@ from swarmlet.runtime.base import (
     TaskResources,
     Usage,
 )
-from swarmlet.runtime.container_state import Controller, stop_grace_seconds_of
+from swarmlet.runtime.container_state import Controller
 from swarmlet.runtime.docker import exits as docker_exits
 from swarmlet.runtime.docker import usage as docker_usage
 from swarmlet.runtime.docker.api.connection import EngineRefused, EngineUnavailable
@@ -180,11 +181,12 @@ class DockerController(Controller):
         container = await self._stop_requested()
         if container is None:
             return
-        spec = self._task.spec.container_spec
-        signal = spec.stop_signal or container.inspected.get("Config", {}).get("StopSignal") or "SIGTERM"
+        signal = (
+            stop_signal(self._task) or container.inspected.get("Config", {}).get("StopSignal") or "SIGTERM"
+        )
         # It may have been told already, because it is unhealthy.
         if self._grace_ends is None and await self._kill(container, signal):
-            self._grace_ends = asyncio.get_running_loop().time() + stop_grace_seconds_of(spec)
+            self._grace_ends = asyncio.get_running_loop().time() + grace_period_ns(self._task) / 1e9
         if self._grace_ends is not None:
             with self._waiting_for_exit(), contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(self._grace_ends):

@@ -22,6 +22,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import expand, expand_container_spec
+from swarmlet.rules.stop_settings import stop_signal
 from swarmlet.runtime.base import TaskFailed, TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.runtime.environment import secret_variables, task_variables
 from swarmlet.runtime.process.health import HealthCheck
@@ -131,12 +132,12 @@ def plan_command(program: Program, spec: pb.ExecSpec) -> Program:
     )
 
 
-def stop_signal_of(spec: pb.ContainerSpec) -> signal.Signals:
-    """Returns the stop signal, SIGTERM unless the spec names another: `9`, `KILL` or `SIGKILL`.
+def stop_signal_of(task: pb.Task) -> signal.Signals:
+    """Returns the stop signal, SIGTERM unless the task has another: `9`, `KILL` or `SIGKILL`.
 
     Raises TaskRejected.
     """
-    text = spec.stop_signal.strip().upper()
+    text = stop_signal(task).strip().upper()
     if not text:
         return signal.SIGTERM
     try:
@@ -146,7 +147,7 @@ def stop_signal_of(spec: pb.ContainerSpec) -> signal.Signals:
             else signal.Signals["SIG" + text.removeprefix("SIG")]
         )
     except (KeyError, ValueError):
-        raise TaskRejected(f"Invalid signal: {spec.stop_signal}") from None
+        raise TaskRejected(f"Invalid signal: {stop_signal(task)}") from None
 
 
 def credentials_of(user: str, groups: Sequence[str]) -> Credentials | None:

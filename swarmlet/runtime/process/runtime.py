@@ -37,6 +37,7 @@ from typing import Any, TypeVar
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.runtime import procfs
 from swarmlet.runtime.base import (
     Execution,
@@ -52,7 +53,6 @@ from swarmlet.runtime.container_state import (
     OUT_OF_MEMORY,
     Controller,
     exit_message,
-    stop_grace_seconds_of,
 )
 from swarmlet.runtime.process import supervisor
 from swarmlet.runtime.process.cgroups import ControlGroups
@@ -228,8 +228,8 @@ class ProcessRuntime:
         record = TaskRecord(
             boot_id=self.boot_id,
             address=claimed_address(self._addresses, self.owner, task.id),
-            stop_signal=int(stop_signal_of(spec)),
-            stop_grace_seconds=stop_grace_seconds_of(spec),
+            stop_signal=int(stop_signal_of(task)),
+            stop_grace_seconds=grace_period_ns(task) / 1e9,
         )
         files = self.files.directory_of(task.id)
         if self.record(task.id) is None or files is None:
@@ -362,9 +362,8 @@ class ProcessController(Controller):
     async def shutdown(self) -> None:
         program = await self._stop_requested()
         if program is not None:
-            spec = self._task.spec.container_spec
             with self._waiting_for_exit():
-                await program.stop(stop_signal_of(spec), stop_grace_seconds_of(spec))
+                await program.stop(stop_signal_of(self._task), grace_period_ns(self._task) / 1e9)
 
     async def terminate(self) -> None:
         program = await self._stop_requested()

@@ -188,6 +188,18 @@ async def test_shutdown_sends_the_stop_signal_and_waits(daemon: Daemon) -> None:
     assert await output_of(controller) == "ready\nbye"
 
 
+async def test_stop_settings_that_come_with_the_order_to_stop_count(daemon: Daemon) -> None:
+    script = "trap 'sleep 0.2; exit 0' USR1; echo ready; while :; do sleep 0.01; done"
+    task = make_task("t1", "sh", "-c", script, stop_grace_period_ns=1)
+    controller = await started(daemon(), task)
+    await eventually_prints(controller, "ready")
+
+    task.stop_signal, task.stop_grace_period_ns = "USR1", 60 * 10**9
+    await controller.shutdown()
+
+    assert exit_code_of(controller) == 0
+
+
 async def eventually_prints(controller: ProcessController, text: str) -> None:
     async def printed() -> bool:
         return text in await output_of(controller)

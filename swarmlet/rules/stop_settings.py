@@ -1,0 +1,74 @@
+"""The signal and the grace period with which a task is stopped, also when its service has newer ones.
+
+A newer setting counts only where it cannot cut short the end of the old program: a longer period, and a
+signal that was chosen for the same image and command.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
+from swarmlet.util.quantities import format_duration
+
+_SIGNAL = re.compile(
+    r"0*[1-9][0-9]*|(SIG)?(ABRT|ALRM|BUS|CHLD|CLD|CONT|FPE|HUP|ILL|INT|IO|IOT|KILL|PIPE|POLL|PROF|PWR|QUIT|SEGV"
+    r"|STKFLT|STOP|SYS|TERM|TRAP|TSTP|TTIN|TTOU|URG|USR1|USR2|VTALRM|WINCH|XCPU|XFSZ"
+    r"|RTMIN(\+([1-9]|1[0-5]))?|RTMAX(-([1-9]|1[0-4]))?)"
+)
+
+
+def is_signal(text: str) -> bool:
+    """Whether engines on Linux know the signal. Commands may run elsewhere, so Python's list does not do."""
+    return bool(_SIGNAL.fullmatch(text.upper()))
+
+
+def grace_period_ns(task: pb.Task) -> int:
+    return max(_period_ns(task.spec.container_spec), task.stop_grace_period_ns)
+
+
+def stop_signal(task: pb.Task) -> str:
+    """Returns the signal's name or number; empty for that of the image."""
+    return task.stop_signal or task.spec.container_spec.stop_signal
+
+
+def take_stop_settings(task: pb.Task, service: pb.Service | None) -> None:
+    """Gives a task that is being told to stop those settings of its service that count for it."""
+    if service is None or task.one_off:
+        return
+    own, newer = task.spec.container_spec, service.spec.task_template.container_spec
+    if _period_ns(newer) > grace_period_ns(task):
+        task.stop_grace_period_ns = _period_ns(newer)
+    if newer.stop_signal != own.stop_signal and _signal_counts(own, newer):
+        task.stop_signal = newer.stop_signal
+
+
+def stop_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec, older: Iterable[str]) -> Iterator[str]:
+    """Says which of the changed settings do not reach the running tasks.
+
+    `older` are the hostnames of their nodes that stop tasks only by the settings they were started with.
+    """
+    period, signal = format_duration(_period_ns(before)), before.stop_signal or "their image's signal"
+    has_new_signal = before.stop_signal != after.stop_signal
+    if _period_ns(after) < _period_ns(before):
+        yield f"the shorter stop grace period is for the new tasks: those that run now still get {period}"
+    if has_new_signal and not _signal_counts(before, after):
+        yield f"the new stop signal is for the new tasks: those that run now still get {signal}"
+    counts = _period_ns(after) > _period_ns(before) or (has_new_signal and _signal_counts(before, after))
+    if counts and (hostnames := ", ".join(sorted(set(older)))):
+        yield (
+            f"Swarmlet on {hostnames} is too old to give new stop settings to running tasks: "
+            f"they still get {signal} and a grace period of {period}"
+        )
+
+
+def _period_ns(container: pb.ContainerSpec) -> int:
+    has_own = container.HasField("stop_grace_period_ns")
+    return container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS
+
+
+def _signal_counts(own: pb.ContainerSpec, newer: pb.ContainerSpec) -> bool:
+    is_same_program = (own.image, own.command, own.args) == (newer.image, newer.command, newer.args)
+    return is_same_program and is_signal(newer.stop_signal)
