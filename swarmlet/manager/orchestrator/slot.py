@@ -13,7 +13,6 @@ from copy import deepcopy
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, exclusive_resources, restart
@@ -34,6 +33,7 @@ from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import data_of, slot_key
 from swarmlet.store.volumes import claimed_keys
@@ -100,9 +100,7 @@ def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime
     is_near = predecessor.node_id == task.node_id
     if s.node_fit(predecessor) is NodeFit.LOST and not is_near:
         return _waits_for_lost(s, task, predecessor)
-    container = predecessor.spec.container_spec
-    has_grace = container.HasField("stop_grace_period_ns")
-    grace_ns = container.stop_grace_period_ns if has_grace else STOP_GRACE_PERIOD_NS
+    grace_ns = grace_period_ns(predecessor)
     # A replica that was scaled away is not replaced: a new one may run beside it, as in any other slot.
     is_scaled_away = (
         predecessor.desired_state == pb.TASK_STATE_REMOVE and predecessor.service_id == task.service_id

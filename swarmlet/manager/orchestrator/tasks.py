@@ -22,6 +22,7 @@ from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.routes.router import availability_for
+from swarmlet.rules.stop_settings import take_stop_settings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 
@@ -224,6 +225,7 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
             )
             changed.status.timestamp.FromDatetime(now)
         elif not is_terminal(task.status.state):
+            take_stop_settings(changed, tx.get(pb.Service, task.service_id))
             node = tx.get(pb.Node, task.node_id)
             if node is not None and _is_misplaced(task, node):
                 changed.status.err = MISPLACED

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.taskstate import has_completed, is_desired, is_periodic_run
+from swarmlet.rules.stop_settings import grace_period_ns
 
 _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
 
@@ -73,6 +73,4 @@ def is_given_up(task: pb.Task) -> bool:
 
 
 def grace_of(task: pb.Task) -> float:
-    container = task.spec.container_spec
-    has_own = container.HasField("stop_grace_period_ns")
-    return (container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS) / 1e9
+    return grace_period_ns(task) / 1e9

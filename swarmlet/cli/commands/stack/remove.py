@@ -11,7 +11,6 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_to_run, needs_no_service
 from swarmlet.cli.client import Client
@@ -25,6 +24,7 @@ from swarmlet.cli.wait.progress import ServiceEvents
 from swarmlet.cli.wait.timeout import INTERRUPTED
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.stack.history import needed_services, read_histories
 from swarmlet.util.plurals import counted
 
@@ -234,12 +234,7 @@ def _name(task: pb.Task, nodes: Mapping[str, pb.Node]) -> str:
 
 
 def _grace_seconds(tasks: Iterable[pb.Task]) -> float:
-    containers = [task.spec.container_spec for task in tasks]
-    periods_ns = [
-        each.stop_grace_period_ns if each.HasField("stop_grace_period_ns") else STOP_GRACE_PERIOD_NS
-        for each in containers
-    ]
-    return max(periods_ns) / 1e9
+    return max(map(grace_period_ns, tasks)) / 1e9
 
 
 def _follow(left: dict[str, pb.Task], response: pb.WatchResponse, services: AbstractSet[str]) -> None:
