@@ -1,0 +1,131 @@
+"""Settings with which no engine starts a container are refused, or warned of where they were served."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.docker_json import from_docker
+from swarmlet.api.errors import InvalidArgument
+from tests.builders import a_cluster, a_config, a_network, a_node, a_service, a_task
+from tests.unit.control.fakes import make_desk, scaled, updated
+
+CONFIG = a_config("site")
+NETWORKS = [
+    a_network(name, id=name, driver_configuration=pb.Driver(name=driver))
+    for name, driver in (("host", "host"), ("none", "null"), ("front", "overlay"))
+]
+PORT = {"TargetPort": 80, "PublishedPort": 8080}
+
+
+def settings(*networks, ports=(), **container):
+    template = {"ContainerSpec": container, "Networks": [{"Target": name} for name in networks]}
+    return {"TaskTemplate": template, "EndpointSpec": {"Ports": list(ports)}}
+
+
+UNRUNNABLE = [
+    (settings("host", "front"), "network host cannot be on another network too: remove host, or front"),
+    (settings("front", "none"), "network none cannot be on another network too"),
+    (settings("host", ports=[PORT]), "published ports cannot reach a task on the network host"),
+    (settings("none", ports=[PORT]), "published ports cannot reach a task on the network none"),
+    (settings("host", Sysctls={"net.core.somaxconn": "512"}), "net.. sysctls of its own"),
+    (settings(Sysctls={"vm.max_map_count": "262144"}), "vm.max_map_count is for the whole host"),
+    (settings(StopSignal="SIGTREM"), "invalid stop signal 'SIGTREM'"),
+    (settings(Dir="app"), "invalid working directory 'app'"),
+    (settings(Mounts=[{"Type": "volume", "Target": "/"}]), "Must not be /"),
+    (settings(OomScoreAdj=1001), "between -1000 and 1000"),
+    (settings(Ulimits=[{"Name": "files", "Soft": 1, "Hard": 1}]), "invalid ulimit type: files"),
+    (settings(Ulimits=[{"Name": "nofile", "Soft": 200, "Hard": 100}]), "above the hard limit"),
+    (settings(Hosts=["db:192.0.2.1"]), "write IP HOST"),
+    (settings(Hosts=["db 192.0.2.1"]), "write IP HOST"),
+    (
+        settings(Configs=[{"ConfigID": CONFIG.id, "ConfigName": "site", "File": {"Name": "../a"}}]),
+        "not contain",
+    ),
+]
+RUNNABLE = [
+    settings("host"),
+    settings("host", ports=[{**PORT, "PublishMode": "host"}], Sysctls={"kernel.shmmax": "1000000"}),
+    settings("front", Sysctls={"net.core.somaxconn": "512"}, Hosts=["host-gateway here", "2001:db8::1 a b"]),
+    settings(StopSignal="SIGRTMIN+3", Ulimits=[{"Name": "CORE", "Soft": 64, "Hard": -1}]),
+    settings(StopSignal="quit", Dir="/app", OomScoreAdj=1000),
+    settings(StopSignal="9"),
+]
+
+
+def service_with(given, name="web", replicas=1):
+    service = a_service(name, replicas)
+    service.spec.MergeFrom(from_docker(pb.ServiceSpec, given))
+    return service
+
+
+def desk_with(*objects, runtimes=("docker",)):
+    nodes = [a_node(runtime) for runtime in runtimes]
+    for node in nodes:
+        node.description.engine.runtime = node.description.hostname
+    return make_desk(a_cluster(), CONFIG, *NETWORKS, *nodes, *objects)
+
+
+async def warnings_of_creating(desk, service):
+    return list((await desk.control.create_service(pb.CreateServiceRequest(spec=service.spec))).warnings)
+
+
+@pytest.mark.parametrize(("given", "reason"), UNRUNNABLE)
+async def test_a_setting_is_refused_where_it_is_new(given, reason):
+    plain = a_service("plain")
+    desk = desk_with(plain)
+
+    with pytest.raises(InvalidArgument, match=reason):
+        await warnings_of_creating(desk, service_with(given))
+    with pytest.raises(InvalidArgument, match=reason):
+        await updated(desk, plain, service_with(given, "plain").spec)
+
+
+@pytest.mark.parametrize("given", RUNNABLE)
+async def test_similar_settings_that_work_are_accepted_without_a_word(given):
+    assert await warnings_of_creating(desk_with(), service_with(given)) == []
+
+
+@pytest.mark.parametrize(
+    ("replicas", "runtimes", "count"),
+    [(0, ["docker"], 1), (1, ["docker", "process"], 1), (1, ["process"], 0)],
+)
+async def test_what_an_earlier_release_has_served_only_gets_a_warning(replicas, runtimes, count):
+    service = service_with(settings("host", "front"), replicas=replicas)
+
+    warnings = await warnings_of_creating(desk_with(runtimes=runtimes), service)
+
+    assert [text.partition(":")[0] for text in warnings] == [
+        "no Docker Engine can run the tasks of web"
+    ] * count
+
+
+async def test_a_service_that_has_it_already_can_be_scaled_mended_and_rolled_back():
+    old = service_with(settings("host", "front"))
+    desk = desk_with(old)
+
+    await updated(desk, old, scaled(old, 3))
+    await updated(desk, old, service_with(settings("host")).spec)
+    service = await updated(desk, old, old.spec, rollback="previous")
+
+    assert len(service.spec.task_template.networks) == 2
+
+
+async def test_an_update_names_the_nodes_that_are_too_old_for_its_stop_settings():
+    service, node = a_service(), a_node("old")
+    node.description.feature_level = 7
+    desk = desk_with(service, node, a_task(service, node_id=node.id))
+    spec = service_with(settings(StopGracePeriod=60 * 10**9)).spec
+
+    request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)
+    (warning,) = (await desk.control.update_service(request)).warnings
+
+    assert "on old is too old" in warning and warning.endswith("a grace period of 10s")
+
+
+async def test_every_front_end_is_told_of_network_options_without_effect():
+    spec = pb.NetworkSpec(name="back", driver_configuration=pb.Driver(name="overlay", options={"a": "b"}))
+
+    response = await desk_with().control.create_network(pb.CreateNetworkRequest(spec=spec))
+
+    assert response.warnings == ["these options are stored, but have no effect: a"]
