@@ -33,6 +33,7 @@ from swarmlet.control.resources.revisions import (
     with_present_safeguards,
 )
 from swarmlet.control.resources.routes import interruption_warnings
+from swarmlet.control.resources.task_warnings import task_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation import backups
@@ -50,6 +51,7 @@ from swarmlet.control.validation.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
+from swarmlet.control.validation.unrunnable import check_runnable
 from swarmlet.rules.constraints import constraint_warnings
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
@@ -200,6 +202,7 @@ class Services(ControlBase):
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
             *option_warnings(spec),
+            *task_warnings(self.store.view, spec, before),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]
@@ -426,6 +429,7 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     if saved_files(spec.task_template.container_spec):
         require_feature("keeping a writable file of a project", SAVED_FILES_LEVEL, view.feature_level)
     backups.check_service(view, spec)
+    check_runnable(view, spec)
 
 
 def check_references(view: Tables, spec: pb.ServiceSpec) -> None:
