@@ -16,6 +16,10 @@ MAJORITY_LOST_TRAILER = "swarmlet-majority-lost"
 
 KIND_TRAILER = "swarmlet-error-kind"
 """On an error that callers must tell from others with its code: its `SwarmletError.kind`."""
+TASKS_STOPPING = "tasks-stopping"
+"""The kind of the refusal to remove a network that only stopping tasks still use."""
+TASKS_STOPPING_SECONDS = 60.0
+"""How long the removal waits for them, if its caller does."""
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 MESSAGE_OPTIONS = (

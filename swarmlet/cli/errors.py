@@ -27,6 +27,7 @@ class DaemonError(CliError):
 
     def __init__(self, text: str, code: StatusCode, kind: str = "") -> None:
         super().__init__(f"Error response from daemon: {text}")
+        self.reason = text
         self.code = code
         self.kind = kind
 

@@ -39,6 +39,7 @@ from swarmlet.control.interface import (
     Stream,
     Unary,
 )
+from swarmlet.control.network_users import wait_for_stopping_tasks
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.store.authors import NODE
 from swarmlet.util.task_set import cancel
@@ -54,6 +55,8 @@ PAUSE_SECONDS = 0.2
 """The longest wait for a change of leader before the known one is tried again."""
 APPLIED_SECONDS = 5.0
 """The longest wait until a committed write is visible here."""
+WRITE_SECONDS = 1.0
+"""What a wait leaves of the caller's time, for the write that follows it."""
 
 LAGS_BEHIND = (
     "This manager has not caught up with the swarm's leader in time; try again or ask another manager. "
@@ -142,6 +145,17 @@ class ForwardingControl(ControlInterface):
         if self.consensus.is_leader:
             return self._own(operation)(request)
         return stream(self._remote(self._other_leader(), operation), request)
+
+    async def remove_network(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
+        """Waits for tasks that are stopping: scripts remove a network right after its services.
+
+        The wait is here, so that it outlasts a leader, and works with an older one.
+        """
+        if not request.no_wait:
+            await self.read_barrier()
+            seconds = self.options.timeout_seconds - WRITE_SECONDS
+            await wait_for_stopping_tasks(self.control.store, request.network_id, seconds)
+        return await self._write(ControlInterface.remove_network, request)
 
     async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
         return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))

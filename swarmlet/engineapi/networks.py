@@ -31,7 +31,7 @@ from swarmlet.engineapi.local_networks import (
     swarm_network_id,
     to_swarm_network,
 )
-from swarmlet.engineapi.network_usage import networks_in_use, wait_for_former_tasks, wait_for_report
+from swarmlet.engineapi.network_usage import networks_in_use, wait_for_report
 from swarmlet.engineapi.params import PruneConditions, filters_of, is_true, json_of
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import done, json_response
@@ -200,16 +200,15 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     control = control_of(request)
-    requested = pb.RemoveNetworkRequest(network_id=(await _find(request, local)).id)
+    network_id = (await _find(request, local)).id
     try:
-        await control.remove_network(requested)
+        await control.remove_network(pb.RemoveNetworkRequest(network_id=network_id))
     except FailedPrecondition:
-        # `docker stack rm` removes the services a moment before, and does not ask again.
-        await wait_for_former_tasks(control, requested.network_id)
-        if engine is not None:
-            # `docker compose down` does the same with containers.
-            await _wait_for_former_containers(request, engine, requested.network_id)
-        await control.remove_network(requested)
+        if engine is None:
+            raise
+        # `docker compose down` removes containers a moment before, which only their engine knows yet.
+        await _wait_for_former_containers(request, engine, network_id)
+        await control.remove_network(pb.RemoveNetworkRequest(network_id=network_id, no_wait=True))
     return done(204)
 
 
@@ -278,7 +277,7 @@ async def _prune_swarm_networks(control: ControlInterface, conditions: PruneCond
         if network.spec.ingress or not conditions.are_met_by(network.spec.labels, network.created_at):
             continue
         with contextlib.suppress(FailedPrecondition, NotFound):
-            await control.remove_network(pb.RemoveNetworkRequest(network_id=network.id))
+            await control.remove_network(pb.RemoveNetworkRequest(network_id=network.id, no_wait=True))
             removed.append(network.spec.name)
     return removed
 

@@ -14,6 +14,7 @@ from swarmlet.api.features import NETWORK_OPTIONS_LEVEL, NETWORK_PLUGINS_LEVEL, 
 from swarmlet.api.ids import id_from
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
+from swarmlet.control.network_users import check_unused
 from swarmlet.control.references import find_named
 from swarmlet.control.validation.network_spec import (
     POOL_OVERLAPS,
@@ -46,6 +47,8 @@ class Networks(ControlBase):
         validate_network_spec(network.spec)
         make_canonical(network.spec)
         warnings = list(_address_warnings(self.store.view, network))
+        if unused := networks.unused_options(network.spec):
+            warnings.append(f"these options are stored, but have no effect: {', '.join(unused)}")
 
         def create(transaction: Transaction) -> None:
             view = transaction.view
@@ -65,7 +68,7 @@ class Networks(ControlBase):
             network = find_named(view.networks, request.network_id)
             if networks.is_predefined(network):
                 raise PermissionDenied(f"{network.spec.name} is a pre-defined network and cannot be removed")
-            _check_unused(view, network)
+            check_unused(view, network)
             transaction.delete(pb.Network, network.id)
             cluster = view.cluster()
             if network.spec.ingress and cluster is not None and not cluster.ingress_removed:
@@ -184,27 +187,4 @@ def _check_plugins(view: Tables, spec: pb.NetworkSpec) -> None:
     if view.feature_level < NETWORK_PLUGINS_LEVEL:
         raise FailedPrecondition(
             "networks of plugins need a newer version on all managers: upgrade them first"
-        )
-
-
-def _check_unused(view: Tables, network: pb.Network) -> None:
-    """Raises FailedPrecondition while a service or a task needs the network."""
-    name = network.spec.name
-    if network.spec.ingress:
-        for service in view.services:
-            if networks.needs_ingress(service.spec.endpoint_spec):
-                raise FailedPrecondition(
-                    f"ingress network cannot be removed because service {service.spec.name} depends on it"
-                )
-    users = sorted(service.spec.name for service in view.services.find("network", network.id))
-    if users:
-        raise FailedPrecondition(f"network {name} is in use by service {users[0]}")
-    for task in view.tasks.find("network", network.id):
-        raise FailedPrecondition(f"network {name} is in use by task {task.name}")
-    for node in view.nodes.find("guest_network", network.id):
-        standalone = next(g for g in node.description.guests if g.network_id == network.id)
-        raise FailedPrecondition(
-            f"network {name} is in use by container "
-            f"{standalone.name or standalone.container_id or standalone.endpoint_id} "
-            f"on node {node.description.hostname}"
         )

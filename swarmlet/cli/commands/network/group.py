@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.wire import TASKS_STOPPING, TASKS_STOPPING_SECONDS
 from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.commands.network.config_only import (
@@ -16,7 +17,7 @@ from swarmlet.cli.commands.network.config_only import (
     or_config_network,
     remove_config_network,
 )
-from swarmlet.cli.errors import CliError, NotFound, for_each
+from swarmlet.cli.errors import CliError, DaemonError, NotFound, for_each
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag, template_flag
@@ -113,16 +114,12 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     spec.ipam_options.configs.extend(
         _ipam_configs(given["subnet"], given["ip_range"], given["gateway"], _pairs(given["aux_address"]))
     )
-    from swarmlet.api.networks import unused_options
-
     if given["config_only"]:
         click.echo(create_config_network(options.of_one_node().connect(), spec).network_id)
         return
     response = options.connect().create(spec)
     click.echo(response.network_id)
     warn(response.warnings, "WARNING: ")
-    if unused := unused_options(spec):
-        click.echo(f"WARNING: these options are stored, but have no effect: {', '.join(unused)}", err=True)
 
 
 def _pairs(texts: Iterable[str]) -> dict[str, str]:
@@ -281,7 +278,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
 
     def remove(reference: str) -> None:
         try:
-            of_swarm = partial(client.remove, pb.Network, reference)
+            of_swarm = partial(_remove, client, reference)
             or_config_network(client, reference, of_swarm, partial(remove_config_network, client))
         except NotFound:
             if not force:
@@ -290,3 +287,15 @@ def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
             click.echo(reference)
 
     for_each(args, remove)
+
+
+def _remove(client: Client, reference: str) -> None:
+    """Removes a network of the swarm, and says first if that has to wait."""
+    try:
+        client.remove(pb.Network, reference, no_wait=True)
+    except DaemonError as error:
+        if error.kind != TASKS_STOPPING:
+            raise
+        warn([error.reason], "Waiting: ")
+        request = pb.RemoveNetworkRequest(network_id=reference)
+        client.once(client.control.RemoveNetwork, request, TASKS_STOPPING_SECONDS + client.timeout_seconds)

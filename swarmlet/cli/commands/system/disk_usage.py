@@ -295,7 +295,7 @@ def remove_unused(client: Client, conditions: Conditions) -> None:
         if network.spec.ingress or not conditions.are_met_by(network):
             continue
         try:
-            client.remove(pb.Network, network.id)
+            client.remove(pb.Network, network.id, no_wait=True)
         except DaemonError as error:
             if error.code not in (StatusCode.FAILED_PRECONDITION, StatusCode.NOT_FOUND):
                 raise
