@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from swarmlet.cli.framework.compose_hints import hint_for
+from swarmlet.rules.scaling import NO_NODE
 
 if TYPE_CHECKING:
     from swarmlet.cli.options import GlobalOptions
@@ -45,9 +46,11 @@ _HABITS: Mapping[str, str] = {
     "run": "swarmlet service create IMAGE",
     "service status": "swarmlet service ps SERVICE",
     "stack status": "swarmlet stack ps STACK",
-    "start": "swarmlet service scale SERVICE=1",
+    "start": "swarmlet service scale SERVICE=1; for a global service, "
+    f"swarmlet service update --constraint-rm {NO_NODE} SERVICE",
     "status": "swarmlet info",
-    "stop": "swarmlet service scale SERVICE=0",
+    "stop": "swarmlet service scale SERVICE=0; for a global service, "
+    f"swarmlet service update --constraint-add {NO_NODE} SERVICE",
     "swarm token": "swarmlet swarm join-token worker",
     "top": "swarmlet service stats SERVICE",
     "up": "swarmlet compose up, or swarmlet stack deploy -c FILE STACK",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from swarmlet.api.errors import InvalidArgument
 from swarmlet.cli import pb
 from swarmlet.cli.commands.service.flags import (
     CREATE_HELP,
@@ -75,7 +76,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 @click.pass_context
 def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     """Scale one or multiple replicated services"""
-    from swarmlet.cli.commands.service.update import set_replicas
+    from swarmlet.rules.scaling import set_replicas
 
     desired = [_scale_argument(ctx, args, position) for position in range(len(args))]
     options: GlobalOptions = ctx.obj
@@ -83,8 +84,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     scaled = []
 
     def edit(found: pb.Service, replicas: int) -> None:
-        refusal = "scale can only be used with replicated or replicated-job mode"
-        set_replicas(found.spec.mode, replicas, refusal)
+        set_replicas(found.spec, replicas)
 
     client = options.connect()
     for reference, text in desired:
@@ -92,7 +92,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
             response = _update(client, reference, partial(edit, replicas=parse_uint(text)))
         except ValueError as error:
             errors.append(f"{reference}: replicas {error}: write {reference}=3")
-        except CliError as error:
+        except (CliError, InvalidArgument) as error:
             errors.append(f"{reference}: {error}")
         else:
             warn(response.warnings)

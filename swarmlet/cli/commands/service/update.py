@@ -37,6 +37,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.tasks import host_port
 from swarmlet.cli.requests import set_given
 from swarmlet.rules.privileges import ALL_CAPABILITIES, capabilities
+from swarmlet.rules.scaling import set_replicas
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
 _MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")
@@ -62,7 +63,7 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     set_restart(task, given)
     _update_placement(task, given)
     _update_networks(task, given)
-    _update_mode(spec.mode, given)
+    _update_mode(spec, given)
     set_rollouts(spec, given)
     set_budget(spec, given)
     set_given(spec, given, SERVICE)
@@ -249,10 +250,11 @@ def _update_networks(task: pb.TaskSpec, given: Given) -> None:
     _replace(task.networks, sorted(networks, key=lambda network: str(network.target)))
 
 
-def _update_mode(mode: pb.ServiceMode, given: Given) -> None:
+def _update_mode(spec: pb.ServiceSpec, given: Given) -> None:
+    mode = spec.mode
     kind = mode.WhichOneof("mode")
     if given["replicas"] is not None:
-        set_replicas(mode, given["replicas"], "replicas can only be used with replicated mode")
+        set_replicas(spec, given["replicas"], "replicas can only be used with replicated mode")
     if given["autoscale"] is not None:
         set_autoscale(mode, given["autoscale"])
     if given["max_concurrent"] is not None:
@@ -263,20 +265,6 @@ def _update_mode(mode: pb.ServiceMode, given: Given) -> None:
         job_of(mode).ClearField("schedule")
     else:
         set_schedule(mode, given)
-
-
-def set_replicas(mode: pb.ServiceMode, replicas: int, refusal: str) -> None:
-    """Sets the number of replicas, or a job's completions.
-
-    Raises CliError with `refusal` for a service without a number of tasks.
-    """
-    kind = mode.WhichOneof("mode")
-    if kind == "replicated":
-        mode.replicated.replicas = replicas
-    elif kind == "replicated_job":
-        mode.replicated_job.total_completions = replicas
-    else:
-        raise CliError(refusal)
 
 
 def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb.PortConfig]) -> None:

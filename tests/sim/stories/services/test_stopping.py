@@ -1,0 +1,228 @@
+"""How tasks and services stop: new stop settings, services without replicas, and the wait of `network rm`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from contextlib import asynccontextmanager
+
+import yaml
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_occupying
+from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.story import story
+from tests.simulated import Behaviour
+
+CREATE = "service create --no-resolve-image --name db"
+UPDATE = "service update --no-resolve-image"
+KILLED = 137
+
+
+@asynccontextmanager
+async def swarm(_name, directory, *, case="", stop_seconds=17.0, **options):
+    """Workers run the tasks, whose programs need `stop_seconds` to exit."""
+    async with operating(directory, **{"workers": 2, **options}) as operator:
+        operator.case, operator.directory = case, directory
+
+        def behaviour(task):
+            return Behaviour(
+                stop_seconds=stop_seconds, run_seconds=1.0 if task.HasField("job_iteration") else None
+            )
+
+        for host in operator.world.hosts.values():
+            host.engine.behaviour = behaviour
+        for name in operator.world.manager_names:
+            await operator.run(f"node update --availability pause {name}")
+        try:
+            yield operator
+        finally:
+            sys.stdout.write("\n".join(operator.story))
+
+
+async def succeeds(operator, line):
+    result = await operator.run(line)
+    assert result.status == 0, result.stderr
+    return result.stderr
+
+
+def exit_code(operator, task):
+    return operator.world.hosts[task.node_id].engine.task(task.id).exit_code
+
+
+# ---- stop settings
+
+
+@story(swarm, {"case": "--force"}, {"case": "--image ok:2 --update-order start-first"})
+async def test_an_update_grants_its_longer_period_to_the_tasks_that_it_stops(operator):
+    await succeeds(operator, f"{CREATE} --stop-grace-period 3s ok:1")
+    (old,) = operator.running()
+
+    said = await succeeds(operator, f"{UPDATE} --stop-grace-period 60s {operator.case} db")
+    await asyncio.sleep(20.0)
+
+    assert exit_code(operator, old) == 0 and "grace" not in said
+
+
+@story(swarm, stop_seconds=200.0, managers=3)
+async def test_the_next_task_waits_for_all_of_it_through_a_rollback_and_under_a_new_leader(operator):
+    await succeeds(operator, f"{CREATE} --stop-grace-period 3s ok:1")
+    (old,) = operator.running()
+    await succeeds(operator, f"node update --availability pause {old.node_id}")
+    operator.count_from_now()
+
+    await succeeds(operator, f"{UPDATE} --detach --stop-grace-period 5m db")
+    await asyncio.sleep(10.0)
+    await succeeds(operator, "service rollback --detach db")
+    operator.world.crash(operator.world.leader().address)
+    await asyncio.sleep(220.0)
+
+    assert (exit_code(operator, old), operator.most_of_one, len(operator.running())) == (0, 1, 1)
+
+
+@story(swarm)
+async def test_a_shorter_period_cuts_no_running_task_short_and_the_command_says_so(operator):
+    await succeeds(operator, f"{CREATE} --stop-grace-period 60s ok:1")
+    (old,) = operator.running()
+
+    said = await succeeds(operator, f"{UPDATE} --stop-grace-period 3s db")
+
+    assert exit_code(operator, old) == 0
+    assert "the shorter stop grace period is for the new tasks: those that run now still get 1m0s" in said
+    (new,) = operator.running()
+    await succeeds(operator, "service restart db")
+    assert exit_code(operator, new) == KILLED
+
+
+@story(swarm, stop_seconds=0.0)
+async def test_a_new_signal_reaches_the_old_tasks_only_if_they_run_the_same_program(operator):
+    def signal_for(task):
+        return operator.world.hosts[task.node_id].engine.known[task.id].stop_signal
+
+    await succeeds(operator, f"{CREATE} ok:1")
+    (first,) = operator.running()
+    assert "signal" not in await succeeds(operator, f"{UPDATE} --stop-signal SIGINT db")
+    (second,) = operator.running()
+
+    said = await succeeds(operator, f"{UPDATE} --stop-signal SIGQUIT --image ok:2 db")
+
+    assert (signal_for(first), signal_for(second)) == ("SIGINT", "")
+    assert "the new stop signal is for the new tasks: those that run now still get SIGINT" in said
+
+
+# ---- services without a fixed number of replicas
+
+KINDS = {
+    "global": {"deploy": {"mode": "global"}},
+    "autoscaled": {"x-swarmlet": {"autoscale": {"min": 2, "max": 3, "cpu": 70, "window": "2m"}}},
+    "scheduled": {"deploy": {"mode": "replicated-job"}, "x-swarmlet": {"cron": "* * * * *"}},
+    "scheduled-global": {"deploy": {"mode": "global-job"}, "x-swarmlet": {"cron": "* * * * *"}},
+}
+
+
+async def follow(operator, advice):
+    """Runs both commands of the advice, and checks that they stop the service and bring it back."""
+
+    async def has_tasks():
+        return await operator.world.until(
+            lambda: any(map(is_occupying, operator._view.tasks)), 70.0, poll_seconds=0.2
+        )
+
+    stop, start = re.findall(r'"swarmlet (.*?)"', advice)
+    before = operator.services()[0].spec
+    assert await has_tasks()
+
+    await succeeds(operator, stop)
+    await asyncio.sleep(5.0)
+    assert not await has_tasks()
+
+    await succeeds(operator, start)
+    assert await has_tasks()
+    assert operator.services()[0].spec.mode == before.mode
+
+
+@story(swarm, *({"case": kind} for kind in KINDS), stop_seconds=0.0)
+async def test_compose_stop_names_commands_that_stop_and_start_what_it_cannot(operator):
+    file = operator.directory / "compose.yaml"
+    file.write_text(yaml.safe_dump({"services": {"agent": {"image": "ok:1", **KINDS[operator.case]}}}))
+    await succeeds(operator, f"stack deploy --resolve-image never --detach=false -c {file} app")
+
+    result = await operator.run("compose -p app stop")
+
+    assert result.status == 1
+    await follow(operator, result.stderr)
+
+
+@story(swarm, {"case": "service scale db=0"}, {"case": f"{UPDATE} --replicas 0 db"}, stop_seconds=0.0)
+async def test_so_does_scaling_a_global_service_to_zero_also_with_data_on_a_paused_node(operator):
+    await succeeds(operator, f"{CREATE} --mode global --mount source=data,target=/data ok:1")
+    await succeeds(operator, "node update --availability pause w0")
+
+    result = await operator.run(operator.case)
+
+    assert result.status == 1
+    await follow(operator, result.stderr)
+
+
+# ---- network rm
+
+
+async def remove_service_on_network(operator):
+    """Returns the node of its task, which needs `stop_seconds` from now on."""
+    await succeeds(operator, "network create --driver overlay back")
+    await succeeds(operator, f"{CREATE} --network back --stop-grace-period 5m ok:1")
+    (task,) = operator.running()
+    assert "in use by service db" in (await operator.run("network rm back")).stderr
+    await succeeds(operator, "service rm db")
+    return task.node_id
+
+
+@story(swarm, stop_seconds=45.0)
+async def test_network_rm_waits_for_the_task_of_a_removed_service_and_names_its_node(operator):
+    node = await remove_service_on_network(operator)
+
+    said = await succeeds(operator, "network rm back")
+
+    assert said == f"Waiting: network back is in use by task db.1 on {node}, which is still stopping\n"
+    assert operator._view.networks.by_name("back") is None
+
+
+@story(swarm, managers=3)
+async def test_every_front_end_gets_that_wait_from_control_and_it_outlasts_the_leader(operator):
+    await remove_service_on_network(operator)
+    world = operator.world
+    follower = next(each for each in world.managers() if each is not world.leader())
+    world.loop.call_later(3.0, world.crash, world.leader().address)
+
+    request = pb.RemoveNetworkRequest(network_id="back")
+    await world.in_process(follower.address, lambda: follower.control.remove_network(request))
+
+    assert operator._view.networks.by_name("back") is None
+
+
+@story(swarm, stop_seconds=200.0)
+async def test_it_gives_up_after_a_minute_and_prune_does_not_wait(operator):
+    node = await remove_service_on_network(operator)
+    began = operator.world.time()
+
+    await succeeds(operator, "network prune --force")
+    assert operator.world.time() - began < 1
+    result = await operator.run("network rm back")
+
+    assert 60 <= operator.world.time() - began < 62
+    assert result.status == 1 and f"daemon: network back is in use by task db.1 on {node}" in result.stderr
+
+
+@story(swarm)
+async def test_it_stops_waiting_for_a_node_that_goes_down_and_its_advice_works(operator):
+    node = await remove_service_on_network(operator)
+    operator.world.crash(node, power=True)
+    began = operator.world.time()
+
+    result = await operator.run("network rm back")
+
+    assert result.status == 1 and f"db.1 on {node}, which is down" in result.stderr
+    assert operator.world.time() - began < 10
+    await succeeds(operator, *re.findall(r'"swarmlet (.*?)"', result.stderr))
+    await succeeds(operator, "network rm back")
