@@ -29,6 +29,7 @@ from swarmlet.dashboard.request_context import PARTS, access_of, body_of, contro
 from swarmlet.dashboard.worker import Worker
 from swarmlet.registry.pinning import PinnedImage
 from swarmlet.rules.losses import describe_loss
+from swarmlet.rules.scaling import set_replicas
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.rollback import plan_rollback, rollback_target
 
@@ -148,17 +149,7 @@ async def _changed(
 
 async def _scale(requested: ActionRequest) -> Warnings:
     replicas = number_in(requested.body, "replicas")
-
-    def edit(spec: pb.ServiceSpec) -> None:
-        match spec.mode.WhichOneof("mode"):
-            case "replicated":
-                spec.mode.replicated.replicas = replicas
-            case "replicated_job":
-                spec.mode.replicated_job.total_completions = replicas
-            case _:
-                raise InvalidArgument("scale can only be used with replicated or replicated-job mode")
-
-    return await _changed(requested, edit)
+    return await _changed(requested, partial(set_replicas, replicas=replicas))
 
 
 async def _update(requested: ActionRequest) -> Warnings:

@@ -36,6 +36,7 @@ from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies
 from swarmlet.rules.backups.coverage import describe_paths
 from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.scaling import how_to_stop
 from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
@@ -76,7 +77,7 @@ def change_state(client: Client, verb: str, keys: Sequence[str], given: Mapping[
             else:
                 warn([idle])
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
-            left.append(f"service {spec.name} has no fixed number of replicas, so it can only be removed")
+            left.append(f"service {spec.name} has no fixed number of replicas. {how_to_stop(spec)}")
             continue
         elif verb == "stop" and mode.replicas:
             mode.replicas, mode.stopped_replicas = 0, mode.replicas
