@@ -326,7 +326,8 @@ def _turns(p: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int]]:
     """Returns the nodes that have rejected what the task asks for, numbered by when they last got a task."""
     if task.node_id or not any(each.has_rejected(task.service_id) for each in p.node_set.accounts.values()):
         return {}
-    rejections, turns = Rejections(task.spec, task.endpoint.spec), {}
+    rejections = Rejections(task.spec, task.endpoint.spec)
+    turns: dict[str, int] = {}
     tasks = sorted(p.view.tasks_of(task.service_id), key=lambda t: (t.created_at.seconds, t.created_at.nanos))
     for number, other in enumerate(tasks, start=1):
         rejections.add(other)
