@@ -23,6 +23,7 @@ from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.routes.router import availability_for
+from swarmlet.rules.stop_settings import take_stop_settings
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 
@@ -209,6 +210,7 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
             )
             changed.status.timestamp.FromDatetime(now)
         elif not is_terminal(task.status.state):
+            take_stop_settings(changed, tx.get(pb.Service, task.service_id))
             node = tx.get(pb.Node, task.node_id)
             if node is not None and _is_misplaced(task, node):
                 changed.status.err = MISPLACED

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.taskstate import ended_at, has_completed, is_desired, is_desired_up, is_periodic_run
+from swarmlet.rules.stop_settings import grace_period_ns
 
 _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
 
@@ -120,6 +120,4 @@ def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
 
 
 def grace_of(task: pb.Task) -> float:
-    container = task.spec.container_spec
-    has_own = container.HasField("stop_grace_period_ns")
-    return (container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS) / 1e9
+    return grace_period_ns(task) / 1e9
