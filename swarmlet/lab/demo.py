@@ -146,7 +146,8 @@ class Story:
         self._lab = lab
         self._chosen = chosen
         self._names = [node.name for node in lab.layout.nodes]
-        self._load = LoadGenerator([self._url(name) for name in self._names], rate=REQUESTS_PER_SECOND)
+        urls = [self._url(name) for name in self._names]
+        self._load = LoadGenerator(urls, rate=REQUESTS_PER_SECOND, keep_alive=True)
 
     async def play(self) -> None:
         await self._swarmlet("node", "ls")
@@ -186,7 +187,7 @@ class Story:
 
     async def _scale(self) -> None:
         self._show.chapter(
-            f"Scale to six; from here on {REQUESTS_PER_SECOND} requests a second, to every node in turn"
+            f"Scale to six; from here on {REQUESTS_PER_SECOND} requests a second, on kept connections"
         )
         began = monotonic()
         running = asyncio.create_task(self._await_replicas(6))

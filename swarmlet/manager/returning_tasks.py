@@ -1,9 +1,9 @@
 """Decides what becomes of a task that was replaced because its node is down.
 
 Such a node may be dead, or back in a moment, and nobody can know which. So its task is replaced as if the
-node were dead: its desired state is Shutdown, it is in no balancer, and its slot gets a *stand-in*. But while
-`Task.may_return` is set, its agent is not told to stop it. When the node is back, the task is either
-reinstated, and its stand-ins are removed, or it is given up, and stops without having got a request.
+node were dead: its desired state is Shutdown, it gets new connections only as its service's last task, and
+its slot gets a *stand-in*. But while `Task.may_return` is set, its agent is not told to stop it. When the
+node is back, the task is either reinstated, and its stand-ins are removed, or it is given up, and stops.
 
 Whatever else happens during the gap, such as a deployment or a restore, therefore needs to know nothing of
 this: it finds a task that was replaced, and `_is_wanted` finds what has changed. Nomad's `disconnect` block

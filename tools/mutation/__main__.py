@@ -20,7 +20,14 @@ from pathlib import Path
 from tools.mutation.mutants import Mutant, mutants_of, sample
 from tools.mutation.runs import Copy, choose, record
 
-SOURCES = ("raft/*.py", "manager/orchestrator/*.py", "manager/scheduler/*.py", "manager/returning_tasks.py")
+SOURCES = (
+    "raft/*.py",
+    "manager/orchestrator/*.py",
+    "manager/scheduler/*.py",
+    "manager/returning_tasks.py",
+    "placement/overlap.py",
+    "rules/convergence/slot_tasks.py",
+)
 TESTS = ("tests/unit/raft", "tests/unit/manager", "tests/unit/control", "tests/sim/stories")
 EQUIVALENT = Path(__file__).with_name("equivalent.txt")
 CAUGHT_SHARE_MIN = 0.9

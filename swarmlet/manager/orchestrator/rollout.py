@@ -46,8 +46,8 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
-from swarmlet.rules.convergence.waits import NO_NODE_SECONDS
 from swarmlet.rules.convergence.task_errors import name_with_node
+from swarmlet.rules.convergence.waits import NO_NODE_SECONDS
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.rules.revision import IN_PROGRESS
 from swarmlet.rules.writers import rollback_refusal

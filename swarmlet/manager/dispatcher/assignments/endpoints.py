@@ -9,7 +9,8 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.manager.dispatcher.assignments import standalone_containers
-from swarmlet.manager.orchestrator.stand_ins import may_run_twice
+from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
+from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.rules.departure import is_silent
 from swarmlet.rules.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
 from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
@@ -56,7 +57,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
     is_reachable = bool(entry.ports or entry.routes or entry.networks)
     if not is_reachable and not _on_overlays(task):
         return None
-    absence = _absence_of(task, node, is_reachable=is_reachable)
+    absence = _absence_of(view, task, node, is_reachable=is_reachable)
     return pb.TaskEndpoint(
         task_id=task.id,
         node_id=task.node_id,
@@ -137,17 +138,21 @@ def _is_fenced(view: Tables, task: pb.Task, node: pb.Node) -> bool:
     writes on the connections that its clients keep, and its successor would lack them.
     """
     is_given_up = not (taskstate.is_desired_up(task) or task.may_return)
-    return node.status.state == pb.NODE_STATE_DOWN and is_given_up and not may_run_twice(view, task)
+    return node.status.state == pb.NODE_STATE_DOWN and is_given_up and bool(why_no_stand_in(view, task))
 
 
-def _absence_of(task: pb.Task, node: pb.Node, *, is_reachable: bool) -> pb.Absence.ValueType:
+def _absence_of(view: Tables, task: pb.Task, node: pb.Node, *, is_reachable: bool) -> pb.Absence.ValueType:
     is_down = node.status.state == pb.NODE_STATE_DOWN
+    if not is_down and not task.may_return:
+        return pb.ABSENCE_NONE
     has_served = is_reachable and task.status.state == pb.TASK_STATE_RUNNING and not task.one_off
-    if not is_down:
-        return pb.ABSENCE_MAY_SERVE if has_served and task.may_return else pb.ABSENCE_NONE
+    is_wanted = taskstate.is_desired_up(task) or task.may_return
     # A node that has lost its engine answers probes too, but its containers have probably ended.
-    may_serve = has_served and (taskstate.is_desired_up(task) or task.may_return) and is_silent(node)
-    return pb.ABSENCE_MAY_SERVE if may_serve else pb.ABSENCE_KEEPS_CONNECTIONS
+    may_run = not is_down or is_silent(node)
+    # Its volume may have been restored or claimed elsewhere.
+    if has_served and is_wanted and may_run and Bindings(view).of(task).node_id in ("", task.node_id):
+        return pb.ABSENCE_MAY_SERVE
+    return pb.ABSENCE_KEEPS_CONNECTIONS if is_down else pb.ABSENCE_NONE
 
 
 def _may_be_sent(task: pb.Task) -> bool:
