@@ -149,10 +149,15 @@ def _absence_of(view: Tables, task: pb.Task, node: pb.Node, *, is_reachable: boo
     is_wanted = taskstate.is_desired_up(task) or task.may_return
     # A node that has lost its engine answers probes too, but its containers have probably ended.
     may_run = not is_down or is_silent(node)
-    # Its volume may have been restored or claimed elsewhere.
-    if has_served and is_wanted and may_run and Bindings(view).of(task).node_id in ("", task.node_id):
+    if has_served and is_wanted and may_run and _has_current_data(view, task):
         return pb.ABSENCE_MAY_SERVE
     return pb.ABSENCE_KEEPS_CONNECTIONS if is_down else pb.ABSENCE_NONE
+
+
+def _has_current_data(view: Tables, task: pb.Task) -> bool:
+    """Whether no volume of the task has been restored or claimed elsewhere, or is in doubt."""
+    binding = Bindings(view).of(task)
+    return not binding.problem and binding.node_id in ("", task.node_id)
 
 
 def _may_be_sent(task: pb.Task) -> bool:

@@ -5,6 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoints_of
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
+from swarmlet.rules.volumes import VolumeKey
 from tests.builders import a_node, make_store
 from tests.unit.manager.dispatcher.fakes import a_service_on, an_attached_task, an_overlay
 
@@ -12,15 +13,19 @@ RUNNING, SHUTDOWN = pb.TASK_STATE_RUNNING, pb.TASK_STATE_SHUTDOWN
 MAY_SERVE, KEEPS = pb.ABSENCE_MAY_SERVE, pb.ABSENCE_KEEPS_CONNECTIONS
 
 
-def endpoints(*, desired, may_return=False, has_data=False, state=RUNNING, reason=HEARTBEAT_FAILURE):
+def endpoints(*, desired, may_return=False, data_on=None, state=RUNNING, reason=HEARTBEAT_FAILURE):
     node, network = a_node("away"), an_overlay()
     node.status.state, node.status.message = pb.NODE_STATE_DOWN, reason
     service = a_service_on(network)
     task = an_attached_task(service, node.id, network)
     task.desired_state, task.may_return, task.status.state = desired, may_return, state
-    for spec in (service.spec.task_template, task.spec) if has_data else ():
+    for spec in (service.spec.task_template, task.spec) if data_on else ():
         spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
-    return endpoints_of(make_store(node, network, service, task).view, service.id).endpoints
+    other = a_node("other")
+    claim = pb.VolumeClaim(id=VolumeKey("data").claim_id, spec={"name": "data", "replica": 1})
+    claim.spec.node_id = {"away": node.id, "other": other.id}.get(data_on, "")
+    store = make_store(node, other, network, service, task, *([claim] if data_on else []))
+    return endpoints_of(store.view, service.id).endpoints
 
 
 @pytest.mark.parametrize(
@@ -28,7 +33,8 @@ def endpoints(*, desired, may_return=False, has_data=False, state=RUNNING, reaso
     [
         ({"desired": RUNNING}, MAY_SERVE),
         ({"desired": SHUTDOWN, "may_return": True}, MAY_SERVE),
-        ({"desired": SHUTDOWN, "may_return": True, "has_data": True}, MAY_SERVE),
+        ({"desired": SHUTDOWN, "may_return": True, "data_on": "away"}, MAY_SERVE),
+        ({"desired": SHUTDOWN, "may_return": True, "data_on": "other"}, KEEPS),
         ({"desired": SHUTDOWN}, KEEPS),
         ({"desired": RUNNING, "state": pb.TASK_STATE_STARTING}, KEEPS),
         ({"desired": RUNNING, "reason": "its engine does not answer"}, KEEPS),
@@ -46,4 +52,4 @@ def test_packets_still_reach_it_but_a_node_that_knows_no_absence_sends_it_no_req
 
 
 def test_a_task_with_data_that_has_been_given_up_is_cut_off_from_its_clients():
-    assert not endpoints(desired=SHUTDOWN, has_data=True)
+    assert not endpoints(desired=SHUTDOWN, data_on="away")
