@@ -17,11 +17,12 @@ def lab(tmp_path_factory):
 
 
 @pytest.mark.parametrize("one_way", [False, True], ids=["both ways", "one way"])
-def test_dropped_vxlan_costs_no_request_and_no_connection(lab, one_way):
+def test_dropped_vxlan_costs_no_request_and_ends_only_the_connections_that_it_cuts(lab, one_way):
     lab.until_all_serve(lab.through_mesh)
 
-    with lab.held_connections(), lab.dropping(VXLAN, one_way=one_way):
+    with lab.held_connections() as held, lab.dropping(VXLAN, one_way=one_way):
         lab.assert_avoided_and_named([lab.through_mesh, lab.through_address], "UDP port 4789")
+        lab.assert_only_the_cut_connection_ends(held)
 
     lab.until_all_serve(lab.through_mesh)
 

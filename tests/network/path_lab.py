@@ -1,6 +1,7 @@
 """Three hosts with a web replica each, and firewalls that drop some of their containers' packets."""
 
 import json
+import select
 import socket
 import time
 from contextlib import ExitStack, contextmanager
@@ -78,14 +79,22 @@ class PathLab(RouterLab):
 
     @contextmanager
     def held_connections(self):
-        """Opens a connection to each replica, and requires an answer from each after the block."""
+        """Opens an idle connection to each replica, through the first node."""
         with ExitStack() as stack:
             address = self.addresses[OTHERS[0]], PORT
-            held = [stack.enter_context(socket.create_connection(address, timeout=60)) for _ in NODES]
-            yield
-            for connection in held:
-                connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            assert {stack.enter_context(each.makefile()).read().split()[-1] for each in held} == set(NODES)
+            yield [stack.enter_context(socket.create_connection(address, timeout=60)) for _ in NODES]
+
+    @staticmethod
+    def assert_only_the_cut_connection_ends(held):
+        (ended,), _, _ = select.select(held, [], [], 60)
+        with pytest.raises(ConnectionResetError):
+            ended.recv(1)
+        answers = set()
+        for connection in set(held) - {ended}:
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            with connection.makefile() as response:
+                answers.add(response.read().split()[-1])
+        assert answers == set(OTHERS)
 
 
 @contextmanager

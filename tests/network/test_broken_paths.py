@@ -17,8 +17,9 @@ def test_requests_and_new_tasks_avoid_the_node_and_nothing_moves(lab):
     lab.until_all_serve(lab.through_mesh)
     before = lab.commands.tasks("web")
 
-    with lab.held_connections(), lab.dropping(VXLAN):
+    with lab.held_connections() as held, lab.dropping(VXLAN):
         lab.assert_avoided_and_named([lab.through_mesh, lab.through_address], "UDP port 4789")
+        lab.assert_only_the_cut_connection_ends(held)
         lab.serve("new", "--replicas=3")
         assert {task["Node"] for task in lab.commands.tasks("new")} == set(OTHERS)
 
