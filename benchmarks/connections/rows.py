@@ -66,6 +66,9 @@ class Row:
         if (self.name, result.kind, result.mode) == ("pinned-cut-20", "gRPC", "busy"):
             # gRPC's server gives up by itself when an answer has been unacknowledged for 20 s.
             return ""
+        if (self.name, result.mode) == ("pinned-cut-20", "fresh"):
+            # New connections are refused while the only task's node is Down and silent.
+            return ""
         has_own_connection = result.kind != "nginx" and result.path != "route" and result.mode != "fresh"
         may_fail = self.error_within_seconds and (result.node == victim.name or not has_own_connection)
         return f"{len(result.errors)} errors" if result.errors and not may_fail else ""

@@ -124,7 +124,12 @@ class Cluster:
             state, reason = pb.TASK_STATE_PENDING, "no suitable node"
         for slot in range(1, service.spec.mode.replicated.replicas + 1):
             status = pb.TaskStatus(err=reason)
-            transaction.create(a_task(service, slot, state, desired=state, status=status))
+            task = a_task(service, slot, state, desired=state, status=status)
+            if state == pb.TASK_STATE_FAILED:
+                # Nothing restarts it here.
+                task.desired_state = pb.TASK_STATE_SHUTDOWN
+                task.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE
+            transaction.create(task)
 
 
 @contextmanager

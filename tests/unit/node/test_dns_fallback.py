@@ -31,7 +31,7 @@ def test_a_daemon_with_many_open_files_waits_until_its_deputy_answers(
     reading, answering = os.pipe()
     output = os.fdopen(fcntl.fcntl(reading, fcntl.F_DUPFD_CLOEXEC, MANY), "rb")
     os.close(reading)
-    requested = SimpleNamespace(close=lambda: os.close(answering))
+    requested = os.fdopen(answering, "wb")
     process = SimpleNamespace(stdin=requested, stdout=output, returncode=None)
     monkeypatch.setattr(dns_fallback.subprocess, "Popen", lambda *_, **__: process)
 

@@ -42,7 +42,8 @@ def test_every_imported_package_is_declared():
 
     for directories, declared in (
         (["swarmlet"], RUNNING),
-        (["tests", "benchmarks"], DEVELOPING),
+        (["tests"], DEVELOPING),
+        (["benchmarks"], [*DEVELOPING, *map(Requirement, PROJECT["optional-dependencies"]["benchmarks"])]),
         (["tools"], [*DEVELOPING, *map(Requirement, PROJECT["optional-dependencies"]["mutation"])]),
     ):
         names = {"swarmlet", *(canonicalize_name(each.name) for each in declared)}

@@ -172,6 +172,7 @@ def test_work_that_a_lost_node_may_still_do_is_not_waited_for_once_it_is_done_el
 def test_a_job_that_gave_up_is_told_once_nothing_is_at_work() -> None:
     watched = Watched()
     failed = a_task(1, pb.TASK_STATE_FAILED, err="task: non-zero exit (3)")
+    failed.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE
     watched.see(a_job(), failed, a_task(2, pb.TASK_STATE_RUNNING))
     assert not watched.see(after=3)
     assert not watched.see(a_task(2, pb.TASK_STATE_COMPLETE), after=1)
