@@ -3,6 +3,7 @@
 from unittest import mock
 
 from swarmlet.manager.losses import writers
+from swarmlet.manager.orchestrator import context
 from swarmlet.manager.scheduler import predecessors
 from tests.sim.harness.operators.database_user import database
 from tests.sim.harness.story import story
@@ -29,9 +30,13 @@ async def test_an_overlap_is_allowed_until_the_service_stops_first_again(user):
 
 @story(database, mount="data")
 async def test_a_warning_about_a_path_does_not_excuse_two_writers_of_a_volume(user):
-    assert "write to path" in await user.up(order="start-first", more_mounts=["/mnt/nfs/files:/files"])
+    await user.up(order="start-first", more_mounts=["/mnt/nfs/files:/files"])
+    user.ledger.overlaps.add(("shop_db", "/mnt/nfs/files"))
 
-    with mock.patch.object(predecessors, "exclude_each_other", lambda *_: False):
+    with (
+        mock.patch.object(context, "why_no_overlap", lambda *_: ""),
+        mock.patch.object(predecessors, "exclude_each_other", lambda *_: False),
+    ):
         await user.up(image="db:2")
 
     assert_finds_two_writers(user)

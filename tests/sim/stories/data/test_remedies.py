@@ -578,8 +578,14 @@ async def test_tasks_on_two_nodes_still_share_the_path_of_a_file_server(user):
 
 @story(database, mount=PATH)
 async def test_what_only_the_new_task_has_does_not_keep_it_from_the_old_one(user):
-    for edits in KEEP_TASKS_APART[:2]:
-        assert OVERLAP in await user.refusal(user.operator.up(order="start-first", **edits))
+    assert OVERLAP in await user.refusal(user.operator.up(order="start-first", **KEEP_TASKS_APART[1]))
+
+
+@story(database, mount=PATH)
+async def test_a_first_volume_makes_the_old_task_stop_first(user):
+    assert OVERLAP not in await user.up(order="start-first", **KEEP_TASKS_APART[0])
+
+    user.assert_keeps_all_rows()
 
 
 @story(database, mount=PATH)
