@@ -1,8 +1,11 @@
 """Programs that keep their connections and only wait, through failures. One lab; the tests run in order."""
 
+import time
+
 import pytest
 
-from tests.network import kept_lab
+from swarmlet.network.connections.resets import REPEAT_SECONDS
+from tests.network import faults, kept_lab
 from tests.network.kept_lab import NODES, TARGET, running_kept
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
@@ -29,6 +32,19 @@ def test_clients_learn_after_a_gap_that_their_server_has_given_up_meanwhile(lab)
             lab.until_ended(each for each in replicas if each.node == AWAY)
 
         lab.until_ended(only)
+
+
+def test_outside_clients_learn_after_a_gap_of_their_entry_node_what_it_has_given_up(lab):
+    lab.until_whole()
+
+    with lab.connections("web", ENTRY) as replicas:
+        remote = [each for each in replicas if each.node != ENTRY]
+        with faults.cut(faults.switch_of(lab.lab), ENTRY):
+            lab.until_ended(each for each in remote if each.path.startswith("service address"))
+            # Until everything that the node sends to its clients has been lost.
+            time.sleep(sum(REPEAT_SECONDS) + 2)
+
+        lab.until_ended(remote)
 
 
 def test_containers_call_and_are_called_while_their_daemon_is_frozen(lab):

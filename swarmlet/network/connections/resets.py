@@ -2,6 +2,7 @@
 
     a socket in a container or a router    is destroyed
     a client of a published port           is tickled once no balancer has its task, and so gets a reset
+    the same, if that task answers again   is tickled again: it may be this node that was cut off
     either, after a silence of its peer    is tickled, and gets a reset if the peer has given up meanwhile
 
 Connections are found before the balancers change, while conntrack still says which task is behind a virtual
@@ -11,6 +12,7 @@ IP. They are ended afterwards, so that a program that connects again at once get
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -29,6 +31,8 @@ from swarmlet.util.task_set import TaskSet
 
 REPEAT_SECONDS = (1.0, 2.0)
 """The pauses before a tickle is sent again. Packets get lost, and older kernels' IPVS drops the first."""
+REMEMBERED_LOSSES_MAX = 64
+"""Most lost tasks never return, so only the latest losses are kept."""
 
 log = structlog.get_logger(__name__)
 
@@ -60,6 +64,8 @@ class Resets:
         """The last table whose losses have been looked for."""
         self._node_id = node_id
         self._repeats = TaskSet()
+        self._given_up: deque[Found] = deque(maxlen=REMEMBERED_LOSSES_MAX)
+        """Clients of silent tasks. Conntrack has forgotten them, and their tickles may not have arrived."""
 
     async def find(self, table: EndpointTable, holders: Sequence[Holder]) -> list[Found]:
         """Returns the connections that this table ends or puts in doubt, for `end`."""
@@ -69,7 +75,12 @@ class Resets:
         changed: Mapping[str, Peers] = await asyncio.to_thread(changed_peers, before, table, self._node_id)
         found = [Found(holder, on_networks(changed, holder.network_ids)) for holder in holders]
         await _in_each(_find, [each for each in found if each.peers.addresses])
-        return [each for each in found if each.lost or each.forwarded or each.doubtful]
+        again = self._take_returned(changed)
+        if table.verdicts.lost_servers - before.verdicts.lost_servers:
+            self._given_up.extend(
+                Found(each.holder, each.peers, forwarded=each.forwarded) for each in found if each.forwarded
+            )
+        return [each for each in (*found, *again) if each.lost or each.forwarded or each.doubtful]
 
     async def end(self, found: Sequence[Found]) -> None:
         """Ends or checks what `find` has returned. Call it when the balancers follow the same table."""
@@ -85,6 +96,14 @@ class Resets:
 
     async def close(self) -> None:
         await self._repeats.cancel()
+
+    def _take_returned(self, changed: Mapping[str, Peers]) -> list[Found]:
+        taken = []
+        for each in list(self._given_up):
+            if each.peers.lost_servers & on_networks(changed, each.holder.network_ids).returned:
+                self._given_up.remove(each)
+                taken.append(each)
+        return taken
 
     async def _repeat(self, found: Sequence[Found]) -> None:
         for seconds in REPEAT_SECONDS:
