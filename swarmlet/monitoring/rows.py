@@ -213,6 +213,7 @@ def task_row(task: pb.Task) -> Row:
         "inactiveNode": "" if task.node_id else cause_of(status).inactive_node,
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,
+        "interrupted": status.interrupted,
         "restarts": task.restarts,
         "lostAt": seconds(task.node_lost_at),
         "movesFrom": task.moves_from,

@@ -63,6 +63,7 @@ REPLACE_ADVICE: Final = (
 LATE_REASON: Final = f"A task has not started within {START_SECONDS:.0f} s, and reports no error."
 _DEPLOY_ADVICE: Final = "Deploy a version that works."
 _RESTORE_ADVICE: Final = (
+    "If only the node's daemon is silent, its old task may still serve. "
     'If the node is lost for good, "swarmlet volume restore" brings a backup to another one.'
 )
 
@@ -100,7 +101,7 @@ class Health:
     """Slots that are done: of a job, of a service that runs once, or of a periodic command for now."""
     starting: int = 0
     failed: int = 0
-    """Failures within FAILURE_SECONDS of tasks with the present spec."""
+    """Failures within FAILURE_SECONDS of tasks with the present spec. A power loss is none of a service."""
     reason: str = ""
     """The full reason why the last task that should run does not."""
     reason_task: str = ""
@@ -222,7 +223,8 @@ def health_of(
         is_of_now = task.get("version", 0) == service["version"]
         if state in FAILED and is_of_now:
             failures.append(task["since"])
-        if state in FAILED and is_of_now and now - task["since"] < FAILURE_SECONDS:
+        is_own_failure = state in FAILED and is_of_now and (is_job or "interrupted" not in task)
+        if is_own_failure and now - task["since"] < FAILURE_SECONDS:
             health.failed += 1
         if task.get("error") and (is_of_now or should_run) and task["since"] >= health.reason_at:
             health.reason, health.reason_at = task["error"], task["since"]

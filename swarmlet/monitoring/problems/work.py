@@ -14,6 +14,7 @@ from swarmlet.rules.work import (
     is_alive,
     is_begun,
     is_for_stack,
+    stack_subject,
     unfinished,
 )
 
@@ -25,6 +26,7 @@ _ENDS: Final = {
     pb.WORK_STATE_INTERRUPTED: "was interrupted",
     pb.WORK_STATE_FAILED: "has failed",
 }
+_ROLLBACKS = {"compose up": "swarmlet compose -p {} rollback", "stack deploy": "swarmlet stack rollback {}"}
 
 
 class WorkProblems:
@@ -66,6 +68,11 @@ class WorkProblems:
             advice = f'To finish it, run "{work.spec.command}"{where}.'
             if not work.spec.command:
                 advice = "To finish it, make the same change in the dashboard again."
+            if work.state == pb.WORK_STATE_FAILED and (undo := _ROLLBACKS.get(work.spec.kind)):
+                command = undo.format(work.spec.name.removeprefix(stack_subject("")))
+                advice = (
+                    f'If the release is at fault, correct it first, or go back with "{command}". {advice}'
+                )
             if is_for_stack(work):
                 advice += " Any other deployment, rollback or removal of the whole stack ends it too."
             title = f'"{work.spec.kind}" has not finished for {self._subject(work)}'

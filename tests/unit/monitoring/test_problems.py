@@ -231,6 +231,13 @@ def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> 
     )
 
 
+def test_tasks_that_ended_with_their_nodes_are_not_held_against_the_service() -> None:
+    service = a_service("web")
+    lost = [a_row(service, "failed", error="power", desired="shutdown", interrupted=True) for _ in range(3)]
+
+    assert judged(service, a_row(service, "running"), *lost) is None
+
+
 def test_a_job_is_a_problem_when_it_fails_and_none_when_it_is_done() -> None:
     job = a_job("backup")
     done = a_row(job, "complete", iteration=0, desired="complete")

@@ -123,7 +123,8 @@ def carry_out(
             raise CliError("\n".join(lines)) from None
         except KeyboardInterrupt:
             if left := [change.spec.name for change in deployment.pending.values()]:
-                click.echo(f"Not deployed: {', '.join(left)}. Run the command again")
+                word = "deployed" if plan.is_deployment else "changed"
+                click.echo(f"Not {word}: {', '.join(left)}. Run the command again")
                 raise click.exceptions.Exit(INTERRUPTED) from None
             raise
 

@@ -1,6 +1,7 @@
 """Records of work: who wins, whose turn it is, and what is listed."""
 
 import asyncio
+import re
 from datetime import timedelta
 
 import pytest
@@ -48,11 +49,14 @@ class Swarm:
     async def create(self, name, work_id=""):
         await self.control.create_service(pb.CreateServiceRequest(spec=a_spec(name), work_id=work_id))
 
-    def advice(self):
+    def advice(self, holding="To finish it, run"):
+        """The commands that follow these words in the remedies."""
         found = WorkProblems()
         for each in self.view.all_objects():
             found.apply(pb.WatchEvent(object=wrap(each)))
-        return [problem.advice.split('"')[1] for problem in found.problems(self.now.timestamp())]
+        return re.findall(
+            f'{holding} "(.*?)"', " ".join(p.advice for p in found.problems(self.now.timestamp()))
+        )
 
     def pipeline(self):
         """From now on, all tasks build their transactions before the first of those is applied."""
@@ -203,3 +207,17 @@ async def test_records_are_in_snapshots_and_not_in_the_audit_log():
 
     assert [*other.view.work] == [*swarm.view.work] != []
     assert not any(part.records for part in swarm.view.history.snapshot())
+
+
+@pytest.mark.parametrize(
+    ("state", "ways_back"),
+    [(pb.WORK_STATE_FAILED, ["swarmlet compose -p shop rollback"]), (pb.WORK_STATE_INTERRUPTED, [])],
+)
+async def test_a_failed_deployment_is_not_only_told_to_run_again(state, ways_back):
+    swarm = Swarm()
+    work_id = await swarm.begin(kind="compose up")
+    await swarm.create("web", work_id)
+
+    await swarm.update(work_id, state=state)
+
+    assert swarm.advice("go back with") == ways_back
