@@ -209,6 +209,15 @@ class KeptLab(RouterLab):
             yield
 
     @contextmanager
+    def unplugged(self, node):
+        """Unlike `cut_off`, this parts the node from outside clients too."""
+        self.commands.lab("cut", node)
+        try:
+            yield
+        finally:
+            self.commands.lab("heal", node)
+
+    @contextmanager
     def frozen_daemon(self, node):
         (pid,) = self.lab.daemon_pids(node)
         os.kill(pid, signal.SIGSTOP)

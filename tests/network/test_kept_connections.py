@@ -5,7 +5,7 @@ import time
 import pytest
 
 from swarmlet.network.connections.resets import REPEAT_SECONDS
-from tests.network import faults, kept_lab
+from tests.network import kept_lab
 from tests.network.kept_lab import NODES, TARGET, running_kept
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
@@ -38,8 +38,9 @@ def test_outside_clients_learn_after_a_gap_of_their_entry_node_what_it_has_given
     lab.until_whole()
 
     with lab.connections("web", ENTRY) as replicas:
-        remote = [each for each in replicas if each.node != ENTRY]
-        with faults.cut(faults.switch_of(lab.lab), ENTRY):
+        # The daemon itself passes on the clients that come over IPv6, and sends them one reset only.
+        remote = [each for each in replicas if each.node != ENTRY and each.path != "published port over IPv6"]
+        with lab.unplugged(ENTRY):
             lab.until_ended(each for each in remote if each.path.startswith("service address"))
             # Until everything that the node sends to its clients has been lost.
             time.sleep(sum(REPEAT_SECONDS) + 2)
