@@ -39,7 +39,6 @@ from swarmlet.control.interface import (
     Stream,
     Unary,
 )
-from swarmlet.control.network_users import wait_for_stopping_tasks
 from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
 from swarmlet.store.authors import NODE
 from swarmlet.util.task_set import cancel
@@ -151,6 +150,9 @@ class ForwardingControl(ControlInterface):
 
         The wait is here, so that it outlasts a leader, and works with an older one.
         """
+        # Workers load this module too, and have no store.
+        from swarmlet.control.network_users import wait_for_stopping_tasks
+
         if not request.no_wait:
             await self.read_barrier()
             seconds = self.options.timeout_seconds - WRITE_SECONDS
