@@ -17,7 +17,7 @@ from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import run_to_completion
 from tests.builders import a_service, a_task
 from tests.sim.harness.world.clock import run_virtually
-from tests.simulated import Behaviour, NoProxy, SimulatedRuntime
+from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime
 from tests.unit.agent.fakes import NODE_ID, TIMEOUT_SECONDS, FakeManager, an_agent, assigned
 
 RUNNING = pb.TASK_STATE_RUNNING
@@ -616,8 +616,17 @@ async def test_a_follower_gets_the_lines_of_a_task_that_its_node_has_not_heard_o
     assert [line.data for batch in manager.log_batches for line in batch.lines] == [b"one"]
 
 
-async def test_a_task_starts_after_one_of_its_slot_that_is_to_end(tmp_path: Path) -> None:
-    runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(stop_seconds=0.2))
+async def test_a_task_starts_after_one_of_its_slot_that_is_to_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_end, shutdown = asyncio.Event(), SimulatedController.shutdown
+
+    async def held_shutdown(controller):
+        await may_end.wait()
+        await shutdown(controller)
+
+    monkeypatch.setattr(SimulatedController, "shutdown", held_shutdown)
+    runtime = SimulatedRuntime("h")
     manager, old, new = FakeManager(), assigned(), assigned()
     for task in (old, new):
         task.service_name, task.slot = "db", 1
@@ -628,6 +637,7 @@ async def test_a_task_starts_after_one_of_its_slot_that_is_to_end(tmp_path: Path
         manager.assign(new, removed_task_ids=[old.id])
         await manager.until(lambda: "waiting" in manager.statuses.get(new.id, pb.TaskStatus()).message)
         assert runtime.running_task_ids() == [old.id]
+        may_end.set()
         await manager.until_state(new, RUNNING)
 
     assert runtime.running_task_ids() == [new.id]
