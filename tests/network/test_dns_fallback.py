@@ -21,7 +21,7 @@ from dnslib import RCODE, DNSRecord
 
 from swarmlet.agent.task_store import BOOT_ID, TableFile
 from swarmlet.api import pb
-from swarmlet.api.networks import RESOLVER_ADDRESS
+from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
 from swarmlet.network.attachments import Endpoint
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.dns_fallback import DnsFallback
@@ -127,6 +127,24 @@ def test_daemons_that_crash_in_a_row_leave_one_fallback(notes: tuple[Path, Path]
 
         assert first.wait(TIMEOUT_SECONDS) == 0
         assert container.run(lambda: resolve("web")) == ["10.0.1.2"]
+
+
+def test_a_query_is_not_refused_between_a_crash_and_the_next_resolver(
+    notes: tuple[Path, Path], container: Host
+) -> None:
+    """A program repeats a query that got no answer, but gives up at a refusal."""
+    with started(notes) as crashed:
+        end_daemon_of(crashed)
+    asking = container.run(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+    with asking, started(notes) as fallback:
+        asking.settimeout(TIMEOUT_SECONDS)
+        asking.connect((ENGINE_RESOLVER, 53))
+        asking.send(DNSRecord.question("web").pack())
+        end_daemon_of(fallback)
+
+        asking.send(DNSRecord.question("web").pack())
+
+        assert [str(record.rdata) for record in DNSRecord.parse(asking.recv(4096)).rr] == ["10.0.1.2"]
 
 
 def assert_names_are_handed_over(notes: tuple[Path, Path], container: Host) -> None:

@@ -195,13 +195,18 @@ class _Listener:
             f"dnat to {RESOLVER_ADDRESS}:{self._port}"
             for protocol in ("udp", "tcp")
         ]
-        if len(rules) == len(leads) and all(f"'port': {self._port}" in str(rule) for rule in rules):
+        redirects = [rule for rule in rules if f"'port': {self._port}" in str(rule)]
+        if (len(redirects), len(rules)) == (len(leads), len(leads) + 1):
             self._intact_at = seen
             return False
         self._nft.run(
             f"add table {table}\ndelete table {table}\nadd table {table}\n"
             # Before the engine's own rules: only the first NAT rule that matches takes effect.
             f"add chain {table} output {{ type nat hook output priority -110; policy accept; }}\n"
+            # After a crash, nothing listens until the DNS fallback has started. Programs repeat a query that
+            # got no answer, but give up at a refusal.
+            f"add chain {table} refusals {{ type filter hook output priority 0; policy accept; }}\n"
+            f"add rule {table} refusals ip saddr {RESOLVER_ADDRESS} icmp type destination-unreachable drop\n"
             + "\n".join(leads)
         )
         self._flush_conntrack()
