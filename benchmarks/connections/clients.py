@@ -104,7 +104,9 @@ def database(address: str, _mode: str, _plan: Plan) -> Call:
 
 def subscriber(address: str, mode: str, _plan: Plan) -> Call:
     """One that is not busy listens to a channel on which nothing is published."""
-    client = redis.Redis.from_url(f"redis://{address}", decode_responses=True)
+    # A client with a pool of its own would close it when it is collected, and so move the subscription.
+    connections = redis.ConnectionPool.from_url(f"redis://{address}", decode_responses=True)
+    client = redis.Redis(connection_pool=connections)
     # The subscription takes over the connection of this command.
     first = [client.config_get("dbfilename")["dbfilename"]]
     subscription = client.pubsub(ignore_subscribe_messages=True)

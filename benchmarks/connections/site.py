@@ -8,6 +8,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
@@ -77,16 +78,19 @@ class Site:
 
     async def restore(self) -> None:
         """Waits until all is well, and each node has a replica of `app` again."""
-        async with asyncio.timeout(REST_SECONDS):
-            while True:
-                try:
-                    await self.cluster.command("status")
-                    counts = [len(await self.containers(node, "app")) for node in self.cluster.nodes]
-                    if counts == [1, 1, 1]:
-                        return
-                    await self.cluster.command("service", "rebalance", "app")
-                except CommandFailed:
-                    await asyncio.sleep(1)
+        deadline = time.monotonic() + REST_SECONDS
+        while True:
+            try:
+                await self.cluster.command("status")
+                counts = [len(await self.containers(node, "app")) for node in self.cluster.nodes]
+                if counts == [1, 1, 1]:
+                    return
+                await self.cluster.command("service", "rebalance", "app")
+                raise CommandFailed(f"the nodes have {counts} replicas")
+            except CommandFailed as error:
+                if time.monotonic() > deadline:
+                    raise
+                await asyncio.sleep(1)
 
     async def containers(self, node: Node, service: str) -> list[str]:
         listed = await call(node.engine_socket, "/containers/json")
