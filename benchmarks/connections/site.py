@@ -8,16 +8,15 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.connections import clients, server
 from benchmarks.connections.clients import Plan, Result
 from benchmarks.overlay_lab import PYTHON, SERVICE_LABEL, inside, python_mounts
-from benchmarks.weather.clusters import CommandFailed, Node, SwarmletCluster, call, run
+from benchmarks.weather.clusters import CALL_ERRORS, CommandFailed, Node, SwarmletCluster, call, run
 from swarmlet.lab import hosts, router_image
 from tests.network import postgres, traefik
 
@@ -77,20 +76,24 @@ class Site:
         await self.create(name, flags, [PYTHON, inside(server.__file__)])
 
     async def restore(self) -> None:
-        """Waits until all is well, and each node has a replica of `app` again."""
-        deadline = time.monotonic() + REST_SECONDS
-        while True:
-            try:
-                await self.cluster.command("status")
-                counts = [len(await self.containers(node, "app")) for node in self.cluster.nodes]
-                if counts == [1, 1, 1]:
-                    return
-                await self.cluster.command("service", "rebalance", "app")
-                raise CommandFailed(f"the nodes have {counts} replicas")
-            except CommandFailed as error:
-                if time.monotonic() > deadline:
-                    raise
+        """Waits until all nodes and tasks are back, and each node has a replica of `app` again."""
+        async with asyncio.timeout(REST_SECONDS):
+            while True:
+                with suppress(CommandFailed, *CALL_ERRORS):
+                    if await self._is_complete():
+                        counts = [len(await self.containers(node, "app")) for node in self.cluster.nodes]
+                        if counts == [1, 1, 1]:
+                            return
+                        await self.cluster.command("service", "rebalance", "app")
                 await asyncio.sleep(1)
+
+    async def _is_complete(self) -> bool:
+        # Not by `status`, which warns for an hour of a node that has been silent three times.
+        api = self.cluster.nodes[0].api_socket
+        counts = [each["ServiceStatus"] for each in await call(api, "/services?status=true")]
+        return all(each["Status"]["State"] == "ready" for each in await call(api, "/nodes")) and all(
+            each["RunningTasks"] == each["DesiredTasks"] for each in counts
+        )
 
     async def containers(self, node: Node, service: str) -> list[str]:
         listed = await call(node.engine_socket, "/containers/json")
