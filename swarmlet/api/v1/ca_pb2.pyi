@@ -64,6 +64,7 @@ class IssueCertificateRequest(_message.Message):
     HOSTNAME_FIELD_NUMBER: _builtins.int
     ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    RENEWAL_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     """A join token; decides the role."""
     csr_pem: _builtins.bytes
@@ -73,6 +74,12 @@ class IssueCertificateRequest(_message.Message):
     """Where the joiner's connection reaches it; empty: as the manager sees it."""
     feature_level: _builtins.int
     """The highest that the joiner knows."""
+    @_builtins.property
+    def renewal(self) -> Global___RenewalProof:
+        """From a node of the swarm whose certificate is not valid, so that it cannot call Renew.
+        `token` is then empty: an older leader would make a new node with it.
+        """
+
     def __init__(
         self,
         *,
@@ -82,14 +89,43 @@ class IssueCertificateRequest(_message.Message):
         hostname: _builtins.str = ...,
         advertise_address: _builtins.str = ...,
         feature_level: _builtins.int = ...,
+        renewal: Global___RenewalProof | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["renewal", b"renewal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "csr_pem", b"csr_pem", "feature_level", b"feature_level", "hostname", b"hostname", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "availability", b"availability", "csr_pem", b"csr_pem", "feature_level", b"feature_level", "hostname", b"hostname", "renewal", b"renewal", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___IssueCertificateRequest: _TypeAlias = IssueCertificateRequest  # noqa: Y015
+
+@_typing.final
+class RenewalProof(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    certificate_pem: _builtins.bytes
+    """The node's last certificate."""
+    signature: _builtins.bytes
+    """Of the request's csr_pem, made with that certificate's key."""
+    token: _builtins.str
+    """A join token: the approval for a certificate that has expired while the swarm ran."""
+    def __init__(
+        self,
+        *,
+        certificate_pem: _builtins.bytes = ...,
+        signature: _builtins.bytes = ...,
+        token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "signature", b"signature", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewalProof: _TypeAlias = RenewalProof  # noqa: Y015
 
 @_typing.final
 class ManagerLock(_message.Message):

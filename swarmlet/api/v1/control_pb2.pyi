@@ -4240,6 +4240,7 @@ class SwarmInfoResponse(_message.Message):
     SCHEDULES_PAUSED_FIELD_NUMBER: _builtins.int
     DATA_PATH_FIELD_NUMBER: _builtins.int
     RAFT_CONDITIONS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     node_addr: _builtins.str
     local_node_state: Global___LocalNodeState.ValueType
@@ -4262,6 +4263,8 @@ class SwarmInfoResponse(_message.Message):
     """On managers: whether the leader posts problems to a URL."""
     schedules_paused: _builtins.bool
     """On managers: see Cluster.recovery."""
+    certificate_expired: _builtins.bool
+    """By this node's clock. Join then renews it."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_dispatcher_pb2.ManagerAddress]: ...
     @_builtins.property
@@ -4304,10 +4307,11 @@ class SwarmInfoResponse(_message.Message):
         schedules_paused: _builtins.bool = ...,
         data_path: _objects_pb2.DataPath | None = ...,
         raft_conditions: _raft_pb2.RaftConditions | None = ...,
+        certificate_expired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["data_path", b"data_path", "raft_conditions", b"raft_conditions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "notifies", b"notifies", "raft_conditions", b"raft_conditions", "runtime", b"runtime", "schedules_paused", b"schedules_paused", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "certificate_expired", b"certificate_expired", "cluster_id", b"cluster_id", "control_available", b"control_available", "data_path", b"data_path", "error", b"error", "feature_level", b"feature_level", "leader_id", b"leader_id", "local_node_state", b"local_node_state", "majority_lost_seconds", b"majority_lost_seconds", "managers", b"managers", "network_repairs", b"network_repairs", "node_addr", b"node_addr", "node_id", b"node_id", "notifies", b"notifies", "raft_conditions", b"raft_conditions", "runtime", b"runtime", "schedules_paused", b"schedules_paused", "session_transport", b"session_transport", "version", b"version", "warnings", b"warnings", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1894,6 +1894,7 @@ class Node(_message.Message):
     SHARES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
+    RENEWAL_GRACE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -1929,6 +1930,10 @@ class Node(_message.Message):
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCaller]:
         """Copies of its server that are running, and are refused."""
 
+    @_builtins.property
+    def renewal_grace(self) -> Global___RenewalGrace:
+        """Counts only while the description names the same expiry."""
+
     def __init__(
         self,
         *,
@@ -1945,14 +1950,41 @@ class Node(_message.Message):
         shares: _abc.Iterable[Global___NodeShare] | None = ...,
         leases: _abc.Iterable[Global___AddressLease] | None = ...,
         copies: _abc.Iterable[Global___NodeCaller] | None = ...,
+        renewal_grace: Global___RenewalGrace | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class RenewalGrace(_message.Message):
+    """What a leader has decided about a node's expired certificate."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPIRED_AT_FIELD_NUMBER: _builtins.int
+    LEFT_NS_FIELD_NUMBER: _builtins.int
+    left_ns: _builtins.int
+    """For how much more of the swarm's running time it is renewed without a join token."""
+    @_builtins.property
+    def expired_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        expired_at: _timestamp_pb2.Timestamp | None = ...,
+        left_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expired_at", b"expired_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired_at", b"expired_at", "left_ns", b"left_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewalGrace: _TypeAlias = RenewalGrace  # noqa: Y015
 
 @_typing.final
 class VirtualIP(_message.Message):
