@@ -37,7 +37,7 @@ class GrpcSession:
         self, channel: grpc.aio.Channel, learn: Callable[[pb.SessionInfo], None], closing: TaskSet
     ) -> None:
         """`closing` is where the channel is closed."""
-        self._channel = channel
+        self.channel = channel
         self._learn = learn
         self._closing = closing
         self._call: grpc.aio.StreamStreamCall[pb.AgentMessage, pb.ManagerMessage]
@@ -45,8 +45,8 @@ class GrpcSession:
 
     async def connect(self) -> None:
         """Returns when the channel is connected, or has failed to: the session then raises why."""
-        while (state := self._channel.get_state(try_to_connect=True)) in (_State.IDLE, _State.CONNECTING):
-            await self._channel.wait_for_state_change(state)
+        while (state := self.channel.get_state(try_to_connect=True)) in (_State.IDLE, _State.CONNECTING):
+            await self.channel.wait_for_state_change(state)
 
     @property
     def is_open(self) -> bool:
@@ -54,15 +54,15 @@ class GrpcSession:
 
         A channel that has lost its connection is not used again: its certificate may be outdated.
         """
-        return self._channel.get_state() is _State.READY
+        return self.channel.get_state() is _State.READY
 
     def begin(self) -> None:
-        stub: Any = dispatcher_pb2_grpc.DispatcherStub(self._channel)
+        stub: Any = dispatcher_pb2_grpc.DispatcherStub(self.channel)
         self._call = stub.Session()
 
     def abort(self) -> None:
         """Closes the channel, which cancels the call."""
-        self._closing.begin(self._channel.close(None))
+        self._closing.begin(self.channel.close(None))
 
     async def send(self, message: pb.AgentMessage) -> None:
         # gRPC takes one write at a time.

@@ -139,6 +139,12 @@ class ManagerClient:
             return ""
         return "stream" if isinstance(self._session, StreamSession) else "grpc"
 
+    @property
+    def session_channel(self) -> grpc.aio.Channel | None:
+        """The connection of the present session, which outlives the certificates that it was made with."""
+        session = self._session
+        return session.channel if isinstance(session, GrpcSession) and session.is_open else None
+
     async def close(self) -> None:
         """Closes the connections kept for future sessions. Call it after the last session."""
         await self._background.cancel()

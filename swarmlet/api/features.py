@@ -35,7 +35,7 @@ node's description says which level its version knows.
 6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
    what tasks save.
 7: disruption budgets; causes beside the texts of errors.
-8: records of work that has several steps.
+8: records of work that has several steps; node certificates that begin with their root.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -76,6 +76,11 @@ They also report the first write to an empty volume at once, and not only when i
 WORK_LEVEL = 8
 STOP_SETTINGS_LEVEL = 8
 """Nodes of this level stop a task by the settings that come with the order to stop."""
+SIGNING_TIME_LEVEL = 8
+"""Nodes of this level read when their certificate was signed, and managers can sign their own.
+
+Older ones count its age from its start, and would renew one that begins with its root without end.
+"""
 
 
 class VersionTooOld(FailedPrecondition):

@@ -12,7 +12,7 @@ import base64
 import random
 import textwrap
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -25,11 +25,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.ca.keyring import KeyRing, SealBroken
 from swarmlet.ca.root import (
-    CLOCK_SKEW,
     join_certificates,
     key_to_pem,
     public_key_to_der,
     role_from_name,
+    signing_time_of,
     split_certificates,
 )
 from swarmlet.util.files import replace_file
@@ -38,9 +38,9 @@ from swarmlet.util.files import replace_file
 # crash can never leave the key of one certificate beside another certificate.
 FILE_NAME = "identity.pem"
 
-# Early, because a node can be off only for the rest: 72 of 90 days.
+# Early, because a node can be away from a running swarm only for the rest: 72 of 90 days.
 _RENEW_EARLIEST = 0.1
-_RENEW_LATEST = 0.2
+RENEW_LATEST = 0.2
 _KEY_END = b"-----END PRIVATE KEY-----\n"
 _SEALED_KEY_BEGIN = b"-----BEGIN SEALED PRIVATE KEY-----\n"
 _SEALED_KEY_END = b"-----END SEALED PRIVATE KEY-----\n"
@@ -63,8 +63,10 @@ class Identity:
     """The name of the leaf's issuer, DER."""
     issuer_public_key: bytes
     """The key of the leaf's issuer: a SubjectPublicKeyInfo, DER."""
+    issuer_not_before: datetime
     not_before: datetime
     not_after: datetime
+    signed_at: datetime
 
     @classmethod
     def from_pem(cls, *, certificate_pem: bytes, key_pem: bytes, root_pem: bytes) -> Identity:
@@ -74,9 +76,9 @@ class Identity:
         is; other self-signed certificates after the leaf are dropped. Dates are not checked: a node
         that was off for long must still know its identity. Raises InvalidArgument.
         """
-        leaf, *others = _certificates(certificate_pem, "the certificate")
-        intermediates = [c for c in others if not _is_signed_by(c, c)]
-        roots = _certificates(root_pem, "the root certificate")
+        leaf, *others = parse_certificates(certificate_pem, "the certificate")
+        intermediates = [c for c in others if not is_signed_by(c, c)]
+        roots = parse_certificates(root_pem, "the root certificate")
         try:
             key = serialization.load_pem_private_key(key_pem, password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:
@@ -96,9 +98,19 @@ class Identity:
             root_pem=join_certificates(roots),
             issuer_subject=issuer.subject.public_bytes(),
             issuer_public_key=public_key_to_der(issuer.public_key()),
+            issuer_not_before=issuer.not_valid_before_utc,
             not_before=leaf.not_valid_before_utc,
             not_after=leaf.not_valid_after_utc,
+            signed_at=signing_time_of(leaf),
         )
+
+    @property
+    def lifetime(self) -> timedelta:
+        """Counted from the signing, not from the earlier start date in the certificate."""
+        return self.not_after - self.signed_at
+
+    def is_valid(self, now: datetime) -> bool:
+        return self.not_before <= now <= self.not_after
 
     def with_roots(self, root_pem: bytes) -> Identity:
         """The same certificate with other trusted roots. Raises InvalidArgument if none has signed it."""
@@ -115,13 +127,8 @@ class Identity:
         )
 
     def renew_at(self, rng: random.Random) -> datetime:
-        """Returns when to renew the certificate: after a random 10-20 % of its lifetime.
-
-        The lifetime counts from the signing, not from the earlier start date in the certificate; otherwise a
-        short-lived one would be due at once.
-        """
-        signed = min(self.not_before + CLOCK_SKEW, self.not_after)
-        return signed + (self.not_after - signed) * rng.uniform(_RENEW_EARLIEST, _RENEW_LATEST)
+        """Returns when to renew the certificate: after a random 10-20 % of its lifetime."""
+        return self.signed_at + self.lifetime * rng.uniform(_RENEW_EARLIEST, RENEW_LATEST)
 
     def save(self, directory: Path, ring: KeyRing | None = None) -> None:
         """Writes the identity's file (mode 0600); a crash leaves either the old or the new one.
@@ -233,7 +240,7 @@ def _decode(data: bytes) -> Identity:
     # Parsing skips what is no whole PEM block, so a cut in the last one is looked for here.
     if certificates_pem.count(b"-----BEGIN") != certificates_pem.count(b"-----END CERTIFICATE-----\n"):
         raise InvalidArgument("a certificate is incomplete")
-    roots = [c for c in _certificates(certificates_pem, "the certificate")[1:] if _is_signed_by(c, c)]
+    roots = [c for c in parse_certificates(certificates_pem, "the certificate")[1:] if is_signed_by(c, c)]
     if not roots:
         raise InvalidArgument("the root certificate is missing")
     return Identity.from_pem(
@@ -241,7 +248,8 @@ def _decode(data: bytes) -> Identity:
     )
 
 
-def _certificates(pem: bytes, what: str) -> list[x509.Certificate]:
+def parse_certificates(pem: bytes, what: str) -> list[x509.Certificate]:
+    """Raises InvalidArgument, which names the text as `what`."""
     try:
         certificates = split_certificates(pem)
         for certificate in certificates:
@@ -258,11 +266,11 @@ def _issuer(
     leaf: x509.Certificate, intermediates: list[x509.Certificate], roots: list[x509.Certificate]
 ) -> x509.Certificate | None:
     """Who signed the leaf; None when no root vouches for that."""
-    vouched = [c for c in intermediates if any(_is_signed_by(c, root) for root in roots)]
-    return next((c for c in (*roots, *vouched) if _is_signed_by(leaf, c)), None)
+    vouched = [c for c in intermediates if any(is_signed_by(c, root) for root in roots)]
+    return next((c for c in (*roots, *vouched) if is_signed_by(leaf, c)), None)
 
 
-def _is_signed_by(leaf: x509.Certificate, root: x509.Certificate) -> bool:
+def is_signed_by(leaf: x509.Certificate, root: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(root)
     except (ValueError, TypeError, InvalidSignature):

@@ -12,7 +12,7 @@ import ipaddress
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -32,7 +32,7 @@ CERT_EXPIRY_MIN = timedelta(hours=1)
 PAGES_COMMON_NAME = "swarmlet dashboard"
 # What browsers accept at most.
 PAGES_LIFETIME = timedelta(days=397)
-# Certificates are dated back by this much, so that a peer whose clock is behind takes them.
+# Certificates that do not begin with their root are dated back by this much, for clocks that are behind.
 CLOCK_SKEW = timedelta(hours=1)
 # A root cannot be renewed. Its machine's clock may be a time zone ahead when it is made, and set later.
 ROOT_CLOCK_SKEW = timedelta(days=1)
@@ -41,6 +41,7 @@ DIGEST_LENGTH = 50
 
 # Made from a random UUID, as X.667 allows everybody.
 ROLE_VERSION = x509.ObjectIdentifier("2.25.112531767128995624040932249107883469032")
+SIGNED_AT = x509.ObjectIdentifier(f"{ROLE_VERSION.dotted_string}.1")
 
 WORKER_NAME = "swarm-worker"
 MANAGER_NAME = "swarm-manager"
@@ -119,12 +120,14 @@ def role_version_of(leaf: x509.Certificate) -> int:
 
     0 if the certificate does not say: the first manager's, and those of earlier releases.
     """
-    try:
-        extension = leaf.extensions.get_extension_for_oid(ROLE_VERSION).value
-    except x509.ExtensionNotFound:
-        return 0
-    assert isinstance(extension, x509.UnrecognizedExtension)
-    return int.from_bytes(extension.value[2:])
+    return _number_in(leaf, ROLE_VERSION)
+
+
+def signing_time_of(leaf: x509.Certificate) -> datetime:
+    """When a node's certificate was signed, by its signer's clock."""
+    if seconds := _number_in(leaf, SIGNED_AT):
+        return datetime.fromtimestamp(seconds, UTC)
+    return min(leaf.not_valid_before_utc + CLOCK_SKEW, leaf.not_valid_after_utc)
 
 
 @dataclass(frozen=True)
@@ -171,14 +174,15 @@ class RootCA:
         now: datetime,
         lifetime: timedelta = NODE_LIFETIME,
         role_version: int = 0,
+        begins_with_root: bool = True,
     ) -> bytes:
         """A node's certificate for the key of a request: PEM of the leaf, the cross-signed root, the root.
 
         Only the request's public key is used, after checking that the request is signed with it. Valid
-        from one hour before `now` until `lifetime` after it, but never longer than the root.
+        until `lifetime` after `now`, but never longer than the root. It begins when the root does, so that
+        no clock is too early for it; without `begins_with_root`, one hour before `now`.
         `role_version` is the version of the cluster's state that gave the node this role, see
-        `role_version_of`. Raises InvalidArgument, and FailedPrecondition when the root itself has
-        expired.
+        `role_version_of`. Raises InvalidArgument, and FailedPrecondition when the root is not valid `now`.
         """
         public_key = requested_key(csr_pem)
         # An id stands in the certificate beside the role's name; it must not pass for one.
@@ -191,21 +195,24 @@ class RootCA:
         root = split_certificates(self.certificate_pem)[0]
         if now >= root.not_valid_after_utc:
             raise FailedPrecondition(f"the cluster's root certificate expired at {root.not_valid_after_utc}")
+        if now < root.not_valid_before_utc:
+            raise FailedPrecondition(
+                f"the manager's clock shows {now:%Y-%m-%d %H:%M %Z}, which is before the cluster's root "
+                f"certificate begins ({root.not_valid_before_utc}): set that clock"
+            )
         unit = role_name(role)
         subject = [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_id),
             x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit),
             x509.NameAttribute(NameOID.COMMON_NAME, node_id),
         ]
-        # In DER: eight bytes, as an OCTET STRING.
-        version = x509.UnrecognizedExtension(ROLE_VERSION, b"\x04\x08" + role_version.to_bytes(8))
         leaf = (
             x509.CertificateBuilder()
             .subject_name(x509.Name(subject))
             .issuer_name(root.subject)
             .public_key(public_key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - CLOCK_SKEW)
+            .not_valid_before(root.not_valid_before_utc if begins_with_root else now - CLOCK_SKEW)
             .not_valid_after(min(now + lifetime, root.not_valid_after_utc))
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -216,7 +223,8 @@ class RootCA:
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(node_id), x509.DNSName(unit)]), False)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
             .add_extension(_key_identifier_of_issuer(root), critical=False)
-            .add_extension(version, critical=False)
+            .add_extension(_number_extension(ROLE_VERSION, role_version), critical=False)
+            .add_extension(_number_extension(SIGNED_AT, int(now.timestamp())), critical=False)
         )
         return self._signed(leaf) + self.cross_signed_pem + self.certificate_pem
 
@@ -295,6 +303,21 @@ def requested_key(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
     if not signed:
         raise InvalidArgument("the certificate request is not signed with the key that it names")
     return key
+
+
+def _number_extension(oid: x509.ObjectIdentifier, number: int) -> x509.UnrecognizedExtension:
+    # In DER: eight bytes, as an OCTET STRING.
+    return x509.UnrecognizedExtension(oid, b"\x04\x08" + number.to_bytes(8))
+
+
+def _number_in(leaf: x509.Certificate, oid: x509.ObjectIdentifier) -> int:
+    """Reads a `_number_extension`; 0 if the certificate has none."""
+    try:
+        extension = leaf.extensions.get_extension_for_oid(oid).value
+    except x509.ExtensionNotFound:
+        return 0
+    assert isinstance(extension, x509.UnrecognizedExtension)
+    return int.from_bytes(extension.value[2:])
 
 
 def _alternative_name(name: str) -> x509.GeneralName:

@@ -30,6 +30,7 @@ from swarmlet.control.resources.clusters import (
     validate_cluster_spec,
 )
 from swarmlet.raft.state import RaftSettings
+from swarmlet.rules.renewal_grace import has_expired, set_grace
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import host_of
@@ -104,6 +105,9 @@ def single_manager_transaction(
         changed = deepcopy(node)
         if is_restore:
             changed.status.is_from_backup = node.description.hostname != hostname
+        if is_restore and has_expired(node, now):
+            # The swarm may have run for long after its backup.
+            set_grace(changed, timedelta(0))
         if node.id == node_id:
             _make_leader(changed, address)
         else:

@@ -1,6 +1,6 @@
-"""Issues certificates: to joining nodes with a token, and to nodes whose certificate expires.
+"""Issues certificates: to joining nodes with a token, and to nodes whose certificate expires or has expired.
 
-On the leader only, because both write their decision to the store. Serving the requests (HTTPS for
+On the leader only, because all write their decision to the store. Serving the requests (HTTPS for
 joining nodes, gRPC for others) and forwarding them to the leader is the daemon's work.
 """
 
@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 
+from cryptography import x509
+
 from swarmlet.api import pb
 from swarmlet.api.errors import (
     AlreadyExists,
@@ -18,10 +20,12 @@ from swarmlet.api.errors import (
     InvalidArgument,
     PermissionDenied,
     Unauthenticated,
+    Unavailable,
 )
-from swarmlet.api.features import require_level
+from swarmlet.api.features import SIGNING_TIME_LEVEL, require_level
 from swarmlet.api.ids import id_from
-from swarmlet.ca import rotation, tokens
+from swarmlet.ca import renewal_proof, rotation, tokens
+from swarmlet.ca.identity import subject_of
 from swarmlet.ca.root import node_lifetime, public_key_to_der, requested_key, role_name
 from swarmlet.control.bootstrap import inherit_labels, new_node
 from swarmlet.control.former_nodes import former_note, unfinished_joins
@@ -29,8 +33,15 @@ from swarmlet.control.leader_only import not_leader
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.raft.consensus import Consensus
 from swarmlet.rules.joins import is_unfinished_join
+from swarmlet.rules.renewal_grace import grace_left, reported_expiry
 from swarmlet.store.store import Store, Transaction
 from swarmlet.transport.authorization import Peer
+
+_INVALID_TOKEN = (
+    "invalid join token: it is not one of this swarm's, or it was rotated; "
+    'get the current one with "swarmlet swarm join-token" on a manager'
+)
+_JOIN_ANEW = 'run "swarmlet swarm leave --force" on it, and then "swarmlet swarm join" to join as a new node'
 
 
 @dataclass(eq=False, repr=False)
@@ -49,27 +60,27 @@ class CertificateAuthority:
         """Admits a machine to the cluster, in the role that its token gives.
 
         The same key always gets the same node, so a joining node may repeat a request that failed
-        half-way. With another key, it replaces the entries of its host's unfinished joins.
+        half-way. With another key, it replaces the entries of its host's unfinished joins. A request
+        with a renewal's proof admits nobody: see `_renew_by_proof`.
 
         Raises Unauthenticated for a token that is not (or no longer) the cluster's, VersionTooOld for a
         manager that could not follow the others, InvalidArgument, NotLeader, Unavailable or UnknownOutcome.
         """
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
+        if request.HasField("renewal"):
+            return await self._renew_by_proof(request)
         cluster = require_cluster(self.store.view)
         role = tokens.role_for(request.token, cluster.join_tokens)
         if role is None:
-            raise Unauthenticated(
-                "invalid join token: it is not one of this swarm's, or it was rotated; "
-                'get the current one with "swarmlet swarm join-token" on a manager'
-            )
+            raise Unauthenticated(_INVALID_TOKEN)
         if role == pb.NODE_ROLE_MANAGER:
             require_level(cluster.feature_level, request.feature_level)
         if request.availability not in pb.NodeAvailability.values():
             raise InvalidArgument(f"invalid Availability: {request.availability}")
         node_id = _node_id(request.csr_pem, role)
         # Signed before the node is created, so that a request with an invalid CSR creates none.
-        self._sign(cluster, request.csr_pem, node_id, role)
+        self._sign(cluster, request.csr_pem, node_id, role, request.feature_level)
         address = request.advertise_address or peer_ip
         node = new_node(
             node_id,
@@ -85,7 +96,7 @@ class CertificateAuthority:
         return pb.IssueCertificateResponse(
             node_id=node_id,
             role=role,
-            certificate_pem=self._sign(cluster, request.csr_pem, node_id, role),
+            certificate_pem=self._sign(cluster, request.csr_pem, node_id, role, request.feature_level),
             manager_addresses=[manager.address for manager in self.managers()],
             cluster_id=cluster.id,
             observed_address=address,
@@ -103,30 +114,8 @@ class CertificateAuthority:
         """
         # A leader that was replaced without noticing might sign with a root that was replaced too.
         await self.consensus.barrier()
-        cluster = require_cluster(self.store.view)
-        node = self.store.view.nodes.get(peer.node_id)
-        if node is None or peer.cluster_id != cluster.id:
-            raise PermissionDenied(f"node {peer.node_id} was removed from the swarm")
-        # A demoted manager keeps a manager's certificate for as long as the others may need its vote.
-        votes = any(manager.node_id == node.id for manager in self.managers())
-        role = pb.NODE_ROLE_MANAGER if votes else node.spec.role
-        certificate_pem = self._sign(cluster, csr_pem, node.id, role)
-
-        def note_role(transaction: Transaction) -> None:
-            current = transaction.view.nodes.get(peer.node_id)
-            if current is None:
-                raise PermissionDenied(f"node {peer.node_id} was removed from the swarm")
-            if current.certified_role != role:
-                with transaction.edit(current) as changed:
-                    changed.certified_role = role
-
-        await self.store.update(note_role)
-        return pb.RenewCertificateResponse(
-            certificate_pem=certificate_pem,
-            role=role,
-            trusted_roots_pem=rotation.trusted_roots_pem(cluster.root_ca),
-            manager_lock=_manager_lock(cluster, role),
-        )
+        node = self._member(peer.node_id, peer.cluster_id)
+        return await self._renew(node, csr_pem, node.description.feature_level)
 
     async def withdraw(self, peer: Peer) -> None:
         """Removes the entry of a node that has given up its join.
@@ -149,7 +138,98 @@ class CertificateAuthority:
 
         await self.store.update(remove)
 
-    def _sign(self, cluster: pb.Cluster, csr_pem: bytes, node_id: str, role: pb.NodeRole.ValueType) -> bytes:
+    async def _renew_by_proof(self, request: pb.IssueCertificateRequest) -> pb.IssueCertificateResponse:
+        """A new certificate for a node that cannot connect with its last one.
+
+        Raises as `renew`; every refusal is PermissionDenied.
+        """
+        roots = rotation.trusted_roots_pem(require_cluster(self.store.view).root_ca)
+        leaf = renewal_proof.verify(request.renewal, request.csr_pem, roots)
+        node_id, _, cluster_id = subject_of(leaf)
+        await self.consensus.barrier()
+        try:
+            node = self._member(node_id, cluster_id)
+        except PermissionDenied as error:
+            raise PermissionDenied(f"{error.message}: {_JOIN_ANEW}") from None
+        if self.now() > leaf.not_valid_after_utc:
+            self._check_expired(node, leaf, request.renewal.token)
+        renewed = await self._renew(node, request.csr_pem, request.feature_level)
+        return pb.IssueCertificateResponse(
+            node_id=node_id,
+            role=renewed.role,
+            cluster_id=cluster_id,
+            certificate_pem=renewed.certificate_pem,
+            trusted_roots_pem=renewed.trusted_roots_pem,
+            manager_lock=_manager_lock(require_cluster(self.store.view), renewed.role),
+            manager_addresses=[manager.address for manager in self.managers()],
+        )
+
+    def _check_expired(self, node: pb.Node, leaf: x509.Certificate, token: str) -> None:
+        """Raises unless the node may renew this expired certificate.
+
+        A node gets a new key with each certificate, so an earlier one may come from an old copy of its disk.
+        A later one than it has reported was signed just before the node went off.
+        """
+        reported = reported_expiry(node)
+        if reported is not None and leaf.not_valid_after_utc < reported:
+            raise PermissionDenied(f"node {node.id} has had a newer certificate than this one: {_JOIN_ANEW}")
+        role = self._role_of(node)
+        if token:
+            approved = tokens.role_for(token, require_cluster(self.store.view).join_tokens)
+            if approved is None:
+                raise PermissionDenied(_INVALID_TOKEN)
+            if role == pb.NODE_ROLE_MANAGER and approved != role:
+                raise PermissionDenied(f"node {node.id} is a manager, and needs the managers' join token")
+            return
+        left = grace_left(node)
+        if left is None and reported is not None:
+            raise Unavailable("the leader has not yet recorded that the certificate has expired")
+        if not left:
+            raise PermissionDenied(
+                f"node {node.id} was away for too long while the swarm ran. To bring it back as it was, run "
+                '"swarmlet swarm join" with a join token on it, or "swarmlet node add USER@HOST"'
+            )
+
+    def _member(self, node_id: str, cluster_id: str) -> pb.Node:
+        node = self.store.view.nodes.get(node_id)
+        if node is None or cluster_id != require_cluster(self.store.view).id:
+            raise PermissionDenied(f"node {node_id} was removed from the swarm")
+        return node
+
+    def _role_of(self, node: pb.Node) -> pb.NodeRole.ValueType:
+        # A demoted manager keeps a manager's certificate for as long as the others may need its vote.
+        votes = any(manager.node_id == node.id for manager in self.managers())
+        return pb.NODE_ROLE_MANAGER if votes else node.spec.role
+
+    async def _renew(self, node: pb.Node, csr_pem: bytes, feature_level: int) -> pb.RenewCertificateResponse:
+        cluster, role = require_cluster(self.store.view), self._role_of(node)
+        certificate_pem = self._sign(cluster, csr_pem, node.id, role, feature_level)
+
+        def note_role(transaction: Transaction) -> None:
+            current = transaction.view.nodes.get(node.id)
+            if current is None:
+                raise PermissionDenied(f"node {node.id} was removed from the swarm")
+            if current.certified_role != role:
+                with transaction.edit(current) as changed:
+                    changed.certified_role = role
+
+        await self.store.update(note_role)
+        return pb.RenewCertificateResponse(
+            certificate_pem=certificate_pem,
+            role=role,
+            trusted_roots_pem=rotation.trusted_roots_pem(cluster.root_ca),
+            manager_lock=_manager_lock(cluster, role),
+        )
+
+    def _sign(
+        self,
+        cluster: pb.Cluster,
+        csr_pem: bytes,
+        node_id: str,
+        role: pb.NodeRole.ValueType,
+        feature_level: int,
+    ) -> bytes:
+        """`feature_level` is the one that the node knows."""
         node = self.store.view.nodes.get(node_id)
         return rotation.signer(cluster.root_ca).sign(
             csr_pem,
@@ -159,6 +239,7 @@ class CertificateAuthority:
             now=self.now(),
             lifetime=node_lifetime(cluster.spec.ca_config.node_cert_expiry_ns),
             role_version=node.version.index if node is not None else 0,
+            begins_with_root=feature_level >= SIGNING_TIME_LEVEL,
         )
 
     async def _add(self, node: pb.Node) -> None:

@@ -5,28 +5,30 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
-from swarmlet.api import pb
 from swarmlet.ca.identity import Identity
 from swarmlet.control.quorum_errors import span
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
 
-def certificate_remedy(identity: Identity, now: datetime) -> str:
-    """How to bring a node back whose certificate is not valid `now`; empty if it is."""
-    if identity.not_before <= now <= identity.not_after:
+def certificate_remedy(identity: Identity, now: datetime, refusal: str = "") -> str:
+    """How to bring a node back whose certificate is not valid `now`; empty if it is.
+
+    `refusal` is the leader's reason for not renewing it, if it has given one.
+    """
+    if identity.is_valid(now):
         return ""
-    is_over = now > identity.not_after
-    when = f"expired at {identity.not_after}" if is_over else f"is not valid before {identity.not_before}"
-    text = (
-        f"The certificate of this node {when}, and the clock of this machine shows {now:%Y-%m-%d %H:%M %Z}. "
-        "If the clock is wrong, set it: the node then returns by itself. Otherwise the managers refuse it: "
-    )
-    again = 'and then "swarmlet swarm join" to let it join again as a new node.'
-    if identity.role == pb.NODE_ROLE_WORKER:
-        return f'{text}run "swarmlet swarm leave" {again}'
+    clock = f"the clock of this machine shows {now:%Y-%m-%d %H:%M %Z}"
+    if now < identity.not_before:
+        return (
+            f"The certificate of this node is not valid before {identity.not_before}, and {clock}. "
+            "If the clock is wrong, set it: the node then returns by itself."
+        )
+    text = f"The certificate of this node expired at {identity.not_after}, and {clock}. "
+    if refusal:
+        return f"{text}The leader does not renew it: {refusal}."
     return (
-        f'{text}run "swarmlet swarm leave --force" {again} If the certificates of all managers have expired, '
-        'first run "swarmlet swarm init --force-new-cluster" on one of them, which continues with its state.'
+        f"{text}If the clock is wrong, set it: the node then returns by itself. Otherwise it asks the "
+        "managers for a new one, as soon as it reaches their leader."
     )
 
 

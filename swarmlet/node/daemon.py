@@ -267,8 +267,11 @@ class Daemon:
             return response
 
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
-        """Joins an existing swarm in the role that the token gives."""
+        """Joins an existing swarm in the role that the token gives, or returns to its own one."""
         advertise.check_data_path(request.data_path_addr)
+        if self.swarm is not None and joining.is_return(self.swarm, request):
+            async with self._membership_lock():
+                return await joining.rejoin(self.swarm, request)
         async with self._outside_a_swarm():
             choice = await decide(self._config)
             identity, membership, response = await joining.request_identity(request, self._config)
@@ -395,7 +398,6 @@ class Daemon:
             alone = await self._enter(swarm.identity, membership, swarm.keystore)
             response = await swarm_init.founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
-            await alone.renew_expired()
             await swarm_init.apply_settings(request, self.control(), before.node_id)
             return response
 

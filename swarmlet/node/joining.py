@@ -1,8 +1,12 @@
-"""A joining node's calls to the managers: it gets an identity, and gives that back if the join fails."""
+"""A joining node's calls to the managers: it gets an identity, and gives that back if the join fails.
+
+A node whose certificate has expired joins its own swarm in the same way, and keeps its identity.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import grpc
 import structlog
@@ -10,14 +14,18 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import ca_pb2_grpc
+from swarmlet.ca import tokens
 from swarmlet.ca.identity import Identity
-from swarmlet.ca.root import MANAGER_NAME
+from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host import advertise
 from swarmlet.node.state.directory import Membership
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import join
 from swarmlet.transport.grpc_credentials import channel
+
+if TYPE_CHECKING:
+    from swarmlet.node.swarm import SwarmNode
 
 WITHDRAW_TIMEOUT_SECONDS = 5.0
 
@@ -50,6 +58,28 @@ async def request_identity(
         identity, address, response.manager_addresses, config, request, listen
     )
     return identity, membership, response
+
+
+def is_return(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> bool:
+    """Whether the node has expired, and the token is of its swarm. Raises InvalidArgument for a bad token."""
+    if not swarm.has_expired or swarm.error:
+        return False
+    roots = [join_certificates([root]) for root in split_certificates(swarm.identity.root_pem)]
+    return tokens.parse(request.token).digest in map(root_digest, roots)
+
+
+async def rejoin(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
+    """Brings the node back as it was. Raises SwarmletErrors."""
+    await swarm.rejoin(request.remote_address, request.token)
+    identity = swarm.identity
+    response = pb.SwarmJoinResponse(
+        node_id=identity.node_id,
+        role=identity.role,
+        former_note=f"It is node {identity.node_id} again, with its role and labels.",
+    )
+    if request.advertise_addr or request.listen_addr or request.data_path_addr or request.availability:
+        response.warnings.append("a node that returns keeps its addresses and its availability")
+    return response
 
 
 async def withdraw(identity: Identity, managers: Sequence[str]) -> None:

@@ -90,6 +90,8 @@ class SwarmNode:
             save=keystore.save,
             managers=lambda: self.membership.managers,
             own_authority=lambda: self.manager.certificate_authority if self.manager is not None else None,
+            own_signer=lambda: self.manager.sign_own_certificate if self.manager is not None else None,
+            session_channel=lambda: self._link.session_channel,
             # Reports the new certificate to the leader, since a root rotation waits for that.
             changed=lambda: self.agent.describe_again(),
             now=now,
@@ -130,7 +132,7 @@ class SwarmNode:
             dial=lambda peer, address, protocol: self._dial(peer, self._from_here(address), protocol),
             on_managers=self._managers_changed,
             rng=rng,
-            known_otherwise=self._managers_by_own_log,
+            known_otherwise=self._known_managers,
         )
         self._runtime = runtime
         self.agent = Agent(
@@ -164,6 +166,11 @@ class SwarmNode:
     def is_connected(self) -> bool:
         """Whether the agent has a session with the leader."""
         return self.agent.is_connected
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the node's certificate has."""
+        return self._renewer.is_expired
 
     async def reaches_itself(self) -> bool:
         """Whether this manager, and no other, answers at the address that it advertises."""
@@ -208,6 +215,7 @@ class SwarmNode:
         response.cluster_id = self.identity.cluster_id
         response.node_addr = split_address(self.membership.advertise_addr)[0]
         response.session_transport = self._link.transport if self.is_connected else ""
+        response.certificate_expired = self.has_expired
         self.network.fill_info(response)
         if self.agent.why_not_ready:
             response.warnings.append(f"This node can run no tasks: {self.agent.why_not_ready}")
@@ -234,9 +242,8 @@ class SwarmNode:
             response.majority_lost_seconds = lost_seconds(self.manager.raft)
             response.raft_conditions.CopyFrom(self.manager.raft.conditions())
             if leader is None:
-                response.warnings.extend(
-                    filter(None, [self.manager.no_leader().message, self._certificate_error()])
-                )
+                response.warnings.append(self.manager.no_leader().message)
+            response.warnings.extend(filter(None, [self._certificate_error()]))
         else:
             response.warnings.extend(filter(None, [self.without_managers()]))
             response.managers.extend(pb.ManagerAddress(address=a) for a in self.membership.managers)
@@ -316,18 +323,13 @@ class SwarmNode:
     def without_managers(self) -> str:
         """A warning once this node has not reached a leader for long; empty otherwise."""
         seconds = self._cut_off_seconds
-        if seconds < CERTAIN_SECONDS:
+        if seconds < CERTAIN_SECONDS and not self._renewer.refusal:
             return ""
         return self._certificate_error() or no_response(self.membership.managers, seconds)
 
     def _certificate_error(self) -> str:
-        """Returns `certificate_remedy` if this node's certificate is not valid; empty otherwise.
-
-        Only after some time without a leader: a node that becomes leader renews its own certificate.
-        """
-        return (
-            certificate_remedy(self.identity, self._now()) if self._cut_off_seconds >= CERTAIN_SECONDS else ""
-        )
+        """Returns `certificate_remedy` if this node's certificate is not valid; empty otherwise."""
+        return certificate_remedy(self.identity, self._now(), self._renewer.refusal)
 
     async def _require_worker(self) -> None:
         """Raises FailedPrecondition on a manager. Waits for one that has just been demoted."""
@@ -418,6 +420,8 @@ class SwarmNode:
         except (JournalCorrupt, SnapshotCorrupt, SealBroken, LogDiverged) as error:
             raise with_remedy(error, self._state, self.membership) from error
         try:
+            # First: with an expired certificate, a copy could not find out that its original answers.
+            await self._renewer.sign_if_invalid(manager.sign_own_certificate)
             await manager.start()
         except BaseException:
             await run_to_completion(manager.stop())
@@ -463,13 +467,11 @@ class SwarmNode:
         except SwarmletError as error:
             log.warning("certificate not renewed after locking; retrying later", error=str(error))
 
-    async def renew_expired(self) -> None:
-        """Renews the certificate if it has expired.
-
-        Raises SwarmletErrors. A leader needs this: other nodes cannot connect until its certificate is valid.
-        """
-        if self._renewer.is_expired:
-            await self._renewer.renew()
+    async def rejoin(self, address: str, token: str) -> None:
+        """Renews the expired certificate with a join token, at this manager. Raises SwarmletErrors."""
+        managers = await self._renewer.rejoin(address, token)
+        # All that this node knew may have been replaced.
+        self.remember(replace(self.membership, managers=tuple(managers)))
 
     async def join_as_manager(self) -> None:
         """Joins the raft group; raises the reason if that fails.
@@ -527,9 +529,10 @@ class SwarmNode:
 
     # ---- the managers' addresses
 
-    def _managers_by_own_log(self) -> Sequence[str]:
+    def _known_managers(self) -> Sequence[str]:
         manager = self.manager
-        return (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
+        known = (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
+        return (*known, *self.membership.managers)
 
     def _managers_changed(self, managers: Sequence[pb.ManagerAddress]) -> None:
         addresses = tuple(m.address for m in managers)

@@ -13,8 +13,8 @@ RESTART_GRACE_TIMEOUT_SECONDS = 3600
 HEARTBEAT_FAILURE = "heartbeat failure"
 NOT_RESTARTED = "its daemon was stopped and has not come back"
 CERTIFICATE_EXPIRED = (
-    'its certificate has expired, so the managers refuse it: run "swarmlet swarm leave --force" on it, and '
-    'then "swarmlet node add USER@HOST"'
+    'its certificate has expired, so the managers refuse it: run "swarmlet node add USER@HOST", or '
+    '"swarmlet swarm join" with a token on that node'
 )
 
 

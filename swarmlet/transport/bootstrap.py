@@ -11,6 +11,7 @@ The joiner first reads the root without trusting anybody and compares it with th
 digest in its token (while roots are rotated there are two, and it takes the one of its
 token); only then, on a second connection that is verified against that
 root, it sends the token and a certificate request. Its key stays where it was made.
+A node whose certificate is not valid sends only the second request, with a proof: see `renew`.
 Managers call each other on the same ports, as do agents in large swarms, with certificates: see `dialer`.
 
 Errors travel as HTTP status, gRPC code (a header) and text; no log and no error
@@ -26,7 +27,8 @@ import math
 import socket
 import ssl
 import traceback
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, TypeVar, cast
 
 import grpc
@@ -35,6 +37,7 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import (
+    FailedPrecondition,
     InvalidArgument,
     PermissionDenied,
     SwarmletError,
@@ -43,7 +46,7 @@ from swarmlet.api.errors import (
     from_code,
 )
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.ca import tokens
+from swarmlet.ca import renewal_proof, tokens
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
 from swarmlet.transport.addresses import DEFAULT_PORT, join_address, plain_host, split_address
@@ -190,7 +193,7 @@ class BootstrapServer:
         except SwarmletError as error:
             if isinstance(error, (InvalidArgument, Unauthenticated, PermissionDenied)):
                 self._failures.note(peer, now)
-            log.warning("join refused", peer=peer, reason=error.message)
+            log.warning("join refused", peer=peer, reason=error.message, may_repeat=True)
             return _refusal(error.http_status, error.code, error.message)
         except Exception as error:
             # Formatted here: a log renderer may show local variables, and the token is among them.
@@ -254,6 +257,46 @@ async def join(
     does not answer in time, and the manager's own errors.
     """
     parsed = tokens.parse(token)
+    async with _calling(address, timeout_seconds) as client:
+        root_pem = await client.trusted_root(parsed.digest)
+        key_pem, csr_pem = new_key_and_csr()
+        request = pb.IssueCertificateRequest(
+            token=token.strip(),
+            csr_pem=csr_pem,
+            availability=availability,
+            hostname=hostname,
+            advertise_address=advertise_address,
+            feature_level=FEATURE_LEVEL,
+        )
+        response = await client.call(
+            CERTIFICATE_PATH, anonymous_context(root_pem), pb.IssueCertificateResponse, request
+        )
+    return _verified(address, response, key_pem, root_pem), response
+
+
+async def renew(
+    address: str, identity: Identity, token: str = "", *, timeout_seconds: float = 10.0
+) -> tuple[Identity, pb.IssueCertificateResponse]:
+    """Gets the next certificate for a node that cannot connect with its last one. Raises as `join`.
+
+    The manager must have a certificate under the roots that the node trusts.
+    """
+    key_pem, csr_pem = new_key_and_csr()
+    request = pb.IssueCertificateRequest(
+        csr_pem=csr_pem,
+        feature_level=FEATURE_LEVEL,
+        renewal=renewal_proof.prove(identity, csr_pem, token.strip()),
+    )
+    async with _calling(address, timeout_seconds) as client:
+        response = await client.call(
+            CERTIFICATE_PATH, anonymous_context(identity.root_pem), pb.IssueCertificateResponse, request
+        )
+    return _verified(address, response, key_pem, identity.root_pem), response
+
+
+@asynccontextmanager
+async def _calling(address: str, timeout_seconds: float) -> AsyncGenerator[_Client, None]:
+    """Yields a client that has found the manager's port, and limits the time of the block."""
     host, port = split_address(address)
     if port + PORT_OFFSET > 65535:
         raise InvalidArgument(f"invalid address {address!r}: nodes join at the port after {port}")
@@ -262,24 +305,11 @@ async def join(
     try:
         async with asyncio.timeout(timeout_seconds):
             await client.find_port()
-            root_pem = await client.trusted_root(parsed.digest)
-            key_pem, csr_pem = new_key_and_csr()
-            request = pb.IssueCertificateRequest(
-                token=token.strip(),
-                csr_pem=csr_pem,
-                availability=availability,
-                hostname=hostname,
-                advertise_address=advertise_address,
-                feature_level=FEATURE_LEVEL,
-            )
-            response = await client.call(
-                CERTIFICATE_PATH, anonymous_context(root_pem), pb.IssueCertificateResponse, request
-            )
+            yield client
     except TimeoutError as error:
         raise Unavailable(
             f"the manager at {address} did not answer within {timeout_seconds:g} s; {client.what_to_check}"
         ) from error
-    return _verified(address, response, key_pem, root_pem), response
 
 
 class _Client:
@@ -353,8 +383,12 @@ class _Client:
         except OSError as error:
             raise self._not_a_manager() from error
         if status != 200:
-            secret = request.token if request else ""
-            raise self._raised(headers.get(_CODE_HEADER), body, secret)
+            secret = (request.token or request.renewal.token) if request else ""
+            refusal = self._raised(headers.get(_CODE_HEADER), body, secret)
+            if request and request.HasField("renewal") and isinstance(refusal, Unauthenticated):
+                # It knows no proofs, and misses the token of a join.
+                raise FailedPrecondition("the leader's version renews no expired certificates: upgrade it")
+            raise refusal
         try:
             return response.FromString(body)
         except DecodeError as error:

@@ -294,42 +294,6 @@ def test_a_lone_manager_that_was_off_until_its_certificate_expired_goes_on_by_it
     assert task_ids(node, "lasting") == tasks
 
 
-@pytest.mark.slow
-def test_when_all_certificates_expired_one_manager_goes_on_and_the_others_join_again(
-    daemons: Daemons,
-) -> None:
-    lives = ("--cert-expiry-min", "1s")
-    first, second, worker = (daemons.ready(name, flags=lives) for name in daemons.nodes)
-    first.swarmlet("swarm", "init", "--cert-expiry", "30s")
-    tokens = {
-        role: first.swarmlet("swarm", "join-token", "-q", role).strip() for role in ("manager", "worker")
-    }
-    address = daemons.nodes["manager1"].cluster_address
-    join(second, tokens["manager"], address)
-    join(worker, tokens["worker"], address)
-    first.create("lasting")
-    for name in daemons.nodes:
-        daemons.kill(name)
-    ends = max(end_of_certificate(daemons, name) for name in daemons.nodes)
-    first.until(lambda: datetime.now(UTC) > ends, "all of them expired")
-    for name in daemons.nodes:
-        daemons.ready(name, flags=lives)
-    for node, way_back in ((second, "--force-new-cluster"), (worker, '"swarmlet swarm leave" and then')):
-        node.until(lambda node=node: "expired at" in warning_of(node, "system", "info"), "it said")  # type: ignore[misc]
-        assert way_back in warning_of(node, "system", "info")
-
-    first.swarmlet("swarm", "init", "--force-new-cluster")
-    second.swarmlet("swarm", "leave", "--force")
-    second.swarmlet("swarm", "join", "--token", tokens["manager"], address)
-    worker.swarmlet("swarm", "leave")
-    worker.swarmlet("swarm", "join", "--token", tokens["worker"], address)
-
-    first.until(
-        lambda: [node["Status"] for node in first.rows("node", "ls")].count("Ready") == 3, "all nodes back"
-    )
-    assert "lasting" in second.swarmlet("service", "ls")
-
-
 def end_of_certificate(daemons: Daemons, name: str) -> datetime:
     return certificates(daemons.nodes[name].state_dir)[0].not_valid_after_utc
 

@@ -313,7 +313,18 @@ def _enroll(
             node_id = _join(client, connect(options, host), role or "worker", request)
         else:
             node_id = host.membership.node_id
+            _rejoin_if_expired(client, options, host, client.get(pb.Node, node_id))
         return _settle(client, host, node_id, is_manager=role == "manager", former=former)
+
+
+def _rejoin_if_expired(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
+    """Gives a member whose certificate has expired the token with which it renews that."""
+    if node.status.state == pb.NODE_STATE_READY:
+        return
+    daemon = connect(options, host)
+    if daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).certificate_expired:
+        is_manager = node.spec.role == pb.NODE_ROLE_MANAGER or node.HasField("manager_status")
+        _join(client, daemon, "manager" if is_manager else "worker", pb.SwarmJoinRequest())
 
 
 def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinRequest) -> str:

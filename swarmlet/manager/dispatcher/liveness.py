@@ -20,7 +20,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.api.features import CAUSES_LEVEL
+from swarmlet.api.features import CAUSES_LEVEL, SIGNING_TIME_LEVEL
 from swarmlet.rules.departure import (
     CERTIFICATE_EXPIRED,
     HEARTBEAT_FAILURE,
@@ -30,6 +30,7 @@ from swarmlet.rules.departure import (
     restart_grace_seconds,
 )
 from swarmlet.rules.heartbeats import MISSED_PERIODS
+from swarmlet.rules.renewal_grace import grace_left, has_expired
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.locks import Locks
 
@@ -383,8 +384,8 @@ def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
     is_down = (
         node.status.state == pb.NODE_STATE_DOWN and down_cause(node) != pb.DOWN_CAUSE_CERTIFICATE_EXPIRED
     )
-    expiry = node.description.certificate_expires_at
-    return is_down and expiry.seconds > 0 and expiry.ToDatetime(UTC) < now
+    signs_its_own = node.HasField("manager_status") and node.description.feature_level >= SIGNING_TIME_LEVEL
+    return is_down and not signs_its_own and has_expired(node, now) and grace_left(node) == timedelta(0)
 
 
 def _set_expired(node_id: str, now: datetime, transaction: Transaction) -> None:

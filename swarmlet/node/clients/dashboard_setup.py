@@ -94,7 +94,7 @@ def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) ->
             return await asyncio.to_thread(_given, config.dashboard_cert, config.dashboard_key)
         now, cluster = datetime.now(UTC), _cluster(owner)
         root = signed_by if cluster is None else cluster.root_ca.certificate_pem
-        if signed is None or root != signed_by or now - signed_at > PAGES_LIFETIME / 2:
+        if signed is None or root != signed_by or not signed_at <= now <= signed_at + PAGES_LIFETIME / 2:
             # Only the event loop may read the daemon's state.
             known = [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names]
             signed, signed_at = await asyncio.to_thread(_signed, cluster, known, now), now

@@ -50,6 +50,7 @@ from swarmlet.manager.dispatcher.transport_switch import migrate_sessions
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
+from swarmlet.manager.expired_certificates import record_expiries
 from swarmlet.manager.forwarded_calls import CallsToLeader
 from swarmlet.manager.grpc import DispatcherService, ForwardedCallsService
 from swarmlet.manager.image_follower import CheckTag, ImageFollower
@@ -68,6 +69,7 @@ from swarmlet.node.config import DaemonConfig
 from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
 from swarmlet.node.manager.membership import MembershipReconciler, MembershipServicer
+from swarmlet.node.manager.own_certificate import sign_own
 from swarmlet.node.security.autolock import KeyReconciler
 from swarmlet.node.security.copies import check_original
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
@@ -387,6 +389,12 @@ class Manager:
         """The authority that signs nodes' certificates; None unless this manager leads."""
         return self._certificates if self.raft.is_leader else None
 
+    async def sign_own_certificate(self) -> Identity | None:
+        """See `own_certificate.sign_own`. It needs no leader, and may be called before `start`."""
+        unapplied = [entry for entry in self._files.journal[:] if entry[1] > self.store.applied_index]
+        cluster = self.store.view.cluster()
+        return await asyncio.to_thread(sign_own, self._identity(), cluster, unapplied, self._now())
+
     def _leader_channel(self, leader: pb.RaftMember) -> grpc.aio.Channel:
         """Returns the channel to the leader, made again for another leader or a renewed certificate."""
         desired = (leader.node_id, leader.address, self._identity())
@@ -476,6 +484,7 @@ class Manager:
         jobs: dict[str, Job] = {
             "dispatcher": self.dispatcher.run,
             "managers": self._membership_reconciler.run,
+            "expired-certificates": lambda: record_expiries(store, now),
             "session-balancer": lambda: balance_sessions(self._movable_sessions, self._rng),
             "transport-switch": lambda: migrate_sessions(self.dispatcher, self.address),
             "volume-move": lambda: run_moves(store, self._calls, now),

@@ -79,7 +79,7 @@ def collect_node(samples: Samples, swarm: SwarmNode) -> None:
     identity = swarm.identity
     samples.add(c.CONNECTED, swarm.is_connected)
     samples.add(c.CERTIFICATE_EXPIRY, identity.not_after.timestamp())
-    samples.add(c.CERTIFICATE_LIFETIME, (identity.not_after - identity.not_before).total_seconds())
+    samples.add(c.CERTIFICATE_LIFETIME, identity.lifetime.total_seconds())
     collect_network(samples, swarm.network)
 
 

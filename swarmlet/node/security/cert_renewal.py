@@ -3,35 +3,53 @@
 `SwarmNode` makes one renewer, runs it, and passes on what the leader says at the start of a session
 and whenever it changes. Code that needs the identity asks the renewer for the present one; open
 connections keep the one that they were made with.
+
+With a certificate that is not valid, a node cannot make new connections. A manager then signs its own. Other
+nodes ask over the session that they still have, or else with a proof at the port for joins.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING
 
 import grpc
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument, SwarmletError, Unavailable, from_code
+from swarmlet.api.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    SwarmletError,
+    Unavailable,
+    from_code,
+)
 from swarmlet.api.v1 import ca_pb2_grpc
-from swarmlet.ca.identity import Identity, new_key_and_csr
+from swarmlet.ca.identity import RENEW_LATEST, Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, split_certificates
 from swarmlet.node.connection_warnings import certificate_remedy
+from swarmlet.transport import bootstrap
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.grpc_credentials import channel
+from swarmlet.transport.grpc_streams import raise_if_cancelled
 
 if TYPE_CHECKING:
     from swarmlet.control.certificates import CertificateAuthority
 
+SignOwn = Callable[[], Awaitable[Identity | None]]
+
 CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS_MIN = 0.2
 RETRY_SECONDS_MAX = 10.0
+WAITING_SECONDS_MAX = 2.0
+"""The same while an expired node waits for the managers to boot: they soon mark it Down."""
 SPREAD_SECONDS = 0.5
 """The period over which nodes spread a request that all of them have to make."""
 POLL_SECONDS_MAX = 10.0
@@ -51,10 +69,15 @@ class CertificateRenewer:
     """Addresses to ask."""
     own_authority: Callable[[], CertificateAuthority | None]
     """The CA on this node while it leads, which signs without a connection; otherwise None."""
+    own_signer: Callable[[], SignOwn | None] = lambda: None
+    """On a manager: signs a certificate without a leader, or returns None if it lacks the CA's key."""
+    session_channel: Callable[[], grpc.aio.Channel | None] = lambda: None
     changed: Callable[[], None]
     """Called after every change of the identity."""
     now: Callable[[], datetime]
     rng: random.Random
+    refusal: str = field(init=False, default="")
+    """Why the leader has last refused to renew the present certificate; empty if it has not."""
     _desired_issuer: bytes = field(init=False, default=b"")
     _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
@@ -65,7 +88,7 @@ class CertificateRenewer:
 
     @property
     def is_expired(self) -> bool:
-        """Whether the certificate has expired, so that other nodes refuse this one and cannot renew it."""
+        """Whether the certificate has expired, so that other nodes refuse this one."""
         return self.now() > self.identity.not_after
 
     def any_manager(self, address: str) -> grpc.aio.Channel:
@@ -82,12 +105,13 @@ class CertificateRenewer:
 
     async def run(self) -> None:
         """Works until cancelled; retries after errors."""
-        failures = 0
+        failures, pause_max = 0, RETRY_SECONDS_MAX
         while True:
             if failures:
-                await asyncio.sleep(self._retry_seconds(failures))
+                await asyncio.sleep(min(pause_max, RETRY_SECONDS_MIN * 2.0 ** min(failures, 16)))
             else:
                 await self._wait()
+            pause_max = RETRY_SECONDS_MAX
             try:
                 if self._trusts_others():
                     await self._trust()
@@ -98,35 +122,40 @@ class CertificateRenewer:
                 failures = failures + 1 if self._needs_another() else 0
             except SwarmletError as error:
                 failures += 1
-                log.warning(
-                    "certificate not renewed",
-                    error=str(error),
-                    not_after=str(self.identity.not_after),
-                    may_repeat=True,
-                )
-                # Only after several attempts: a manager that is about to lead renews its own certificate.
-                if self.is_expired and self._retry_seconds(failures) == RETRY_SECONDS_MAX:
-                    log.error(
-                        "the managers refuse this node's expired certificate",
-                        remedy=certificate_remedy(self.identity, self.now()),
-                        may_repeat=True,
-                    )
+                self._report(error)
+                if self.is_expired and isinstance(error, Unavailable):
+                    pause_max = WAITING_SECONDS_MAX
 
     async def renew(self) -> None:
-        """Gets a certificate from the leader, in the role that the cluster wants. Raises SwarmletErrors."""
+        """Gets a certificate, in the role that the cluster wants. Raises SwarmletErrors."""
         async with self._changing:
-            key, csr = await asyncio.to_thread(new_key_and_csr)
-            response = await self._send_request(csr)
-            identity = Identity.from_pem(
-                certificate_pem=response.certificate_pem,
-                key_pem=key,
-                root_pem=response.trusted_roots_pem or self.identity.root_pem,
+            if self.own_authority() is not None or self.identity.is_valid(self.now()):
+                await self._renew_by(self._send_request)
+            else:
+                await self._replace_invalid()
+
+    async def rejoin(self, address: str, token: str) -> Sequence[str]:
+        """Renews an expired certificate with a join token; returns the managers' addresses. Raises."""
+        async with self._changing:
+            return await self._renew_by_proof(address, token)
+
+    async def sign_if_invalid(self, sign: SignOwn) -> None:
+        """For a manager that starts. If this fails, `run` tries again and reports why."""
+        async with self._changing:
+            with suppress(SwarmletError):
+                if not self.identity.is_valid(self.now()) and (identity := await sign()):
+                    await self._take_renewed(identity)
+
+    def _report(self, error: SwarmletError) -> None:
+        not_after = str(self.identity.not_after)
+        log.warning("certificate not renewed", error=str(error), not_after=not_after, may_repeat=True)
+        if self.is_expired and isinstance(error, PermissionDenied):
+            self.refusal = error.message
+            log.error(
+                "the managers refuse this node's expired certificate",
+                remedy=certificate_remedy(self.identity, self.now(), self.refusal),
+                may_repeat=True,
             )
-            await self._take(identity, response.manager_lock)
-            self._due = identity.renew_at(self.rng)
-        log.info(
-            "certificate renewed", role=pb.NodeRole.Name(identity.role), not_after=str(identity.not_after)
-        )
 
     async def _wait(self) -> None:
         """Returns when there is something to do, or it is time to look at the clock."""
@@ -146,12 +175,11 @@ class CertificateRenewer:
 
     def _is_due(self) -> bool:
         now = self.now()
-        # A leader may have signed its certificate while its clock was ahead: nobody accepts it until then.
-        is_too_early = now < self.identity.not_before and self.own_authority() is not None
+        # A signer whose clock was ahead must not put the renewal off.
+        self._due = min(self._due, now + self.identity.lifetime * RENEW_LATEST)
+        # Before the root begins, no certificate would help.
+        is_too_early = self.identity.issuer_not_before <= now < self.identity.not_before
         return now >= self._due or is_too_early
-
-    def _retry_seconds(self, failures: int) -> float:
-        return min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2.0 ** min(failures, 16))
 
     # ---- roots
 
@@ -177,21 +205,76 @@ class CertificateRenewer:
         self.identity = identity
         self.changed()
 
-    # ---- the leader
+    # ---- the next certificate
+
+    async def _replace_invalid(self) -> None:
+        if (sign := self.own_signer()) and (identity := await sign()):
+            await self._take_renewed(identity)
+            return
+        if (connection := self.session_channel()) is not None:
+            with suppress(SwarmletError):
+                await self._renew_by(partial(_call_renew, connection))
+                return
+        failure: SwarmletError = Unavailable("no manager is known")
+        for address in self.managers():
+            try:
+                await self._renew_by_proof(address)
+                return
+            except PermissionDenied:
+                # The leader's answer, whichever manager has passed it on.
+                raise
+            except SwarmletError as error:
+                failure = error
+        raise failure
+
+    async def _renew_by_proof(self, address: str, token: str = "") -> Sequence[str]:
+        identity, response = await bootstrap.renew(address, self.identity, token)
+        await self._take_renewed(identity, response.manager_lock)
+        return response.manager_addresses
+
+    async def _renew_by(self, send: Callable[[bytes], Awaitable[pb.RenewCertificateResponse]]) -> None:
+        key, csr = await asyncio.to_thread(new_key_and_csr)
+        response = await send(csr)
+        identity = Identity.from_pem(
+            certificate_pem=response.certificate_pem,
+            key_pem=key,
+            root_pem=response.trusted_roots_pem or self.identity.root_pem,
+        )
+        await self._take_renewed(identity, response.manager_lock)
+
+    async def _take_renewed(self, identity: Identity, lock: pb.ManagerLock | None = None) -> None:
+        if self.now() > identity.not_after and not self.is_expired:
+            raise FailedPrecondition(
+                f"the new certificate has expired already: the leader's clock shows {identity.signed_at}"
+            )
+        await self._take(identity, lock)
+        self._due, self.refusal = identity.renew_at(self.rng), ""
+        log.info(
+            "certificate renewed", role=pb.NodeRole.Name(identity.role), not_after=str(identity.not_after)
+        )
 
     async def _send_request(self, csr: bytes) -> pb.RenewCertificateResponse:
         authority = self.own_authority()
         if authority is not None:
-            # A manager that was off until its certificate expired could not even connect to itself.
             identity = self.identity
             return await authority.renew(Peer(identity.node_id, identity.role, identity.cluster_id), csr)
         failure: SwarmletError = Unavailable("no manager is known")
         for address in self.managers():
             try:
                 async with self.any_manager(address) as connection:
-                    stub = ca_pb2_grpc.CertificatesStub(connection)
-                    request = pb.RenewCertificateRequest(csr_pem=csr)
-                    return await stub.Renew(request, timeout=CALL_TIMEOUT_SECONDS)
-            except grpc.aio.AioRpcError as error:
-                failure = from_code(error.code(), error.details() or "")
+                    return await _call_renew(connection, csr)
+            except SwarmletError as error:
+                failure = error
         raise failure
+
+
+async def _call_renew(connection: grpc.aio.Channel, csr: bytes) -> pb.RenewCertificateResponse:
+    request = pb.RenewCertificateRequest(csr_pem=csr)
+    try:
+        return await ca_pb2_grpc.CertificatesStub(connection).Renew(request, timeout=CALL_TIMEOUT_SECONDS)
+    except grpc.aio.AioRpcError as error:
+        raise from_code(error.code(), error.details() or "") from error
+    except (grpc.aio.UsageError, asyncio.CancelledError):
+        # A session closes its channel when it ends.
+        raise_if_cancelled()
+        raise Unavailable("the connection to the manager was closed") from None

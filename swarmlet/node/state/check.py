@@ -121,7 +121,7 @@ def _check_identity(
     elif now < identity.not_before:
         yield Finding("error", f"{path}: not valid before {identity.not_before}; is the clock right?")
     elif now > identity.not_after:
-        yield Finding("error", f"{path}: expired at {identity.not_after}")
+        yield Finding("error", f"{path}: expired at {identity.not_after}; the daemon tries to renew it")
     else:
         yield Finding("ok", f"identity: key, certificate and root match, valid until {identity.not_after}")
 

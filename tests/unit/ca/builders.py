@@ -33,6 +33,7 @@ class Cluster:
         signed_ago: timedelta = timedelta(0),
         lifetime: timedelta = timedelta(days=90),
         cluster_id: str = "",
+        begins_with_root: bool = True,
     ) -> Identity:
         key_pem, csr_pem = new_key_and_csr()
         certificate_pem = self.root.sign(
@@ -42,6 +43,7 @@ class Cluster:
             cluster_id=cluster_id or self.cluster_id,
             now=self.now - signed_ago,
             lifetime=lifetime,
+            begins_with_root=begins_with_root,
         )
         return Identity.from_pem(
             certificate_pem=certificate_pem, key_pem=key_pem, root_pem=self.root.certificate_pem

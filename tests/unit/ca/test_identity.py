@@ -26,7 +26,7 @@ def test_identity_states_what_was_signed() -> None:
 
     assert (identity.node_id, identity.role, identity.cluster_id) == ("n7", WORKER, CLUSTER_ID)
     assert identity.root_pem == CLUSTER.root.certificate_pem
-    assert identity.not_after - identity.not_before == timedelta(days=30, hours=1)
+    assert identity.lifetime == timedelta(days=30)
     assert identity.not_before <= CLUSTER.now
 
 
@@ -88,7 +88,9 @@ def test_renewal_falls_between_half_and_four_fifths_of_the_life(seed: int, hours
         root_pem=b"",
         issuer_subject=b"",
         issuer_public_key=b"",
-        not_before=signed - timedelta(hours=1),
+        signed_at=signed,
+        issuer_not_before=signed - timedelta(days=400),
+        not_before=signed - timedelta(days=400),
         not_after=signed + life,
     )
 

@@ -93,7 +93,7 @@ def test_leaf_states_node_role_and_cluster_and_serves_both_sides() -> None:
     usage = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert set(usage) == {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH}
     assert not leaf.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    assert leaf.not_valid_before_utc == NOW - timedelta(hours=1)
+    assert leaf.not_valid_before_utc == NOW - timedelta(days=1), "as the root"
     assert leaf.not_valid_after_utc == NOW + timedelta(days=90)
     leaf.verify_directly_issued_by(split_certificates(root.certificate_pem)[0])
 

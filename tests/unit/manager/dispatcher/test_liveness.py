@@ -14,6 +14,7 @@ from swarmlet.control.bootstrap import initial_spec
 from swarmlet.manager.dispatcher.liveness import Liveness
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
+from swarmlet.rules.renewal_grace import set_grace
 from swarmlet.store.store import Store, Transaction
 from tests.builders import NOW, LocalProposer, a_cluster, a_node, make_store
 from tests.sim.harness.world.clock import VirtualLoop, run_virtually
@@ -332,9 +333,10 @@ async def test_every_leader_waits_for_a_node_that_has_announced_its_restart() ->
 
 
 def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None:
-    nodes = [a_node(state=pb.NODE_STATE_DOWN) for _ in range(3)]
-    for node, days in zip(nodes, (-1, 1), strict=False):
+    nodes = [a_node(state=pb.NODE_STATE_DOWN) for _ in range(4)]
+    for node, days, grace_days in zip(nodes, (-1, -1, 1), (0, 1, 0), strict=False):
         node.description.certificate_expires_at.FromDatetime(NOW + timedelta(days=days))
+        set_grace(node, timedelta(days=grace_days))
 
     async def messages() -> list[str]:
         store = make_store(*nodes)
@@ -342,7 +344,7 @@ def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None
             await asyncio.sleep(31)
         return [store.view.nodes.get(node.id).status.message[:27] for node in nodes]
 
-    assert run_virtually(messages) == ["its certificate has expired", "", ""]
+    assert run_virtually(messages) == ["its certificate has expired", "", "", ""]
 
 
 async def test_only_an_agent_that_checks_its_tasks_is_expected_to() -> None:

@@ -10,16 +10,16 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
 import pytest
-from structlog.testing import capture_logs
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, PermissionDenied, SwarmletError, Unauthenticated
 from swarmlet.ca.identity import Identity
 from swarmlet.control.certificates import CertificateAuthority
 from swarmlet.node.connection_warnings import certificate_remedy
-from swarmlet.node.security import cert_renewal
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.transport.authorization import Peer
 from tests.sim.harness.world.clock import run_virtually
+from tests.unit.ca.bootstrapped import CLUSTER, bootstrap, cluster_address
 from tests.unit.ca.builders import MANAGER, WORKER, Cluster
 
 HOUR = timedelta(hours=1)
@@ -93,7 +93,7 @@ def test_a_leader_replaces_a_certificate_that_it_signed_while_its_clock_was_ahea
 ) -> None:
     cluster = Cluster()
     authority = Authority(cluster, lambda: cluster.now, lifetime=HOUR)
-    early = cluster.identity("n1", MANAGER, signed_ago=-5 * HOUR)
+    early = cluster.identity("n1", MANAGER, signed_ago=-5 * HOUR, begins_with_root=False)
     renewer = kept(early, authority, lambda: cluster.now)
 
     run_for(timedelta(minutes=1), renewer.run, monkeypatch)
@@ -101,15 +101,57 @@ def test_a_leader_replaces_a_certificate_that_it_signed_while_its_clock_was_ahea
     assert renewer.identity.not_before <= cluster.now
 
 
-@pytest.mark.parametrize("off", [timedelta(days=-365), timedelta(days=365)])
-def test_a_node_with_a_wrong_clock_is_told_to_set_it_before_it_leaves(off: timedelta) -> None:
+def test_a_certificate_from_a_clock_that_was_ahead_is_renewed_in_the_usual_time(monkeypatch) -> None:
+    cluster = Cluster()
+
+    def now() -> datetime:
+        return cluster.now + timedelta(seconds=asyncio.get_running_loop().time() - began[0])
+
+    async def run() -> None:
+        began.append(asyncio.get_running_loop().time())
+        await renewer.run()
+
+    began: list[float] = []
+    ahead = cluster.identity("n1", MANAGER, signed_ago=timedelta(days=-365), lifetime=HOUR)
+    renewer = kept(ahead, Authority(cluster, now, lifetime=HOUR), now)
+
+    run_for(timedelta(minutes=13), run, monkeypatch)
+
+    assert renewer.identity.not_after < cluster.now + 2 * HOUR
+
+
+def test_a_clock_before_the_root_asks_for_no_certificate(monkeypatch) -> None:
+    cluster = Cluster()
+    authority = Authority(cluster, lambda: cluster.now, lifetime=HOUR)
+    renewer = kept(cluster.manager(), authority, lambda: datetime(1970, 1, 1, tzinfo=UTC))
+
+    run_for(timedelta(minutes=1), renewer.run, monkeypatch)
+
+    assert authority.signed == 0
+
+
+async def test_a_valid_certificate_is_not_given_up_for_one_that_has_expired() -> None:
+    cluster = Cluster()
+    valid = cluster.worker()
+    renewer = kept(
+        valid, Authority(cluster, lambda: cluster.now - 2 * HOUR, lifetime=HOUR), lambda: cluster.now
+    )
+
+    with pytest.raises(FailedPrecondition, match="the leader's clock shows"):
+        await renewer.renew()
+
+    assert renewer.identity == valid
+
+
+@pytest.mark.parametrize("off", [timedelta(days=-400), timedelta(days=365)])
+def test_a_node_with_a_wrong_clock_is_told_to_set_it(off: timedelta) -> None:
     cluster = Cluster()
 
     advice = certificate_remedy(cluster.manager(), cluster.now + off)
 
-    shown = f"{cluster.now + off:%Y-%m-%d %H:%M}"
-    assert shown in advice
-    assert 0 < advice.find("set it") < advice.find("swarm leave")
+    assert f"{cluster.now + off:%Y-%m-%d %H:%M}" in advice
+    assert "set it" in advice
+    assert "--force" not in advice
 
 
 def test_a_node_with_a_valid_certificate_needs_no_way_back() -> None:
@@ -119,27 +161,29 @@ def test_a_node_with_a_valid_certificate_needs_no_way_back() -> None:
 
 
 @pytest.mark.parametrize(
-    ("role", "advice"), [(WORKER, 'run "swarmlet swarm leave" and'), (MANAGER, "--force-new-cluster")]
+    ("refusal", "reason"),
+    [
+        (PermissionDenied("it was away for too long"), "it was away for too long"),
+        # As a leader of 0.6 answers.
+        (Unauthenticated("invalid join token"), "upgrade it"),
+    ],
 )
-async def test_a_node_that_cannot_renew_any_more_says_what_to_do(
-    role: pb.NodeRole.ValueType, advice: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cert_renewal, "RETRY_SECONDS_MAX", 0.01)
-    old = Cluster().identity("n1", role, signed_ago=timedelta(days=100))
-    renewer = CertificateRenewer(
-        identity=old,
-        save=lambda _identity, _lock: None,
-        managers=list,
-        own_authority=lambda: None,
-        changed=lambda: None,
-        now=lambda: datetime.now(UTC),
-        rng=random.Random(1),
-    )
+async def test_a_node_that_is_refused_learns_why(refusal: Exception, reason: str) -> None:
+    async def refuse(request: pb.IssueCertificateRequest, _peer: str) -> pb.IssueCertificateResponse:
+        assert not request.token
+        raise refusal
 
-    with capture_logs() as logs, suppress(TimeoutError):
-        async with asyncio.timeout(0.2):
-            await renewer.run()
+    old = CLUSTER.identity("n1", WORKER, signed_ago=timedelta(days=100))
+    async with bootstrap(refuse) as port:
+        renewer = CertificateRenewer(
+            identity=old,
+            save=lambda _identity, _lock: None,
+            managers=lambda: [cluster_address(port)],
+            own_authority=lambda: None,
+            changed=lambda: None,
+            now=lambda: datetime.now(UTC),
+            rng=random.Random(1),
+        )
 
-    output = next(entry for entry in logs if entry["log_level"] == "error")
-    assert f"expired at {old.not_after}" in output["remedy"]
-    assert advice in output["remedy"]
+        with pytest.raises(SwarmletError, match=reason):
+            await renewer.renew()

@@ -1,0 +1,337 @@
+"""Who may renew a certificate that has expired: nobody whom the expiry would keep out of a running swarm."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import wraps
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, PermissionDenied, Unavailable
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.ca import renewal_proof, rotation
+from swarmlet.ca.identity import Identity, new_key_and_csr
+from swarmlet.ca.root import RootCA, join_certificates, split_certificates
+from swarmlet.control.bootstrap import single_manager_transaction
+from swarmlet.manager.expired_certificates import record_expiries
+from swarmlet.rules.departure import CERTIFICATE_EXPIRED
+from tests.builders import NOW
+from tests.sim.harness.world.clock import run_virtually
+from tests.unit.ca.builders import MANAGER, WORKER
+from tests.unit.control.fixtures import ControlFixture, an_office
+
+MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+AWAY = "was away for too long"
+
+
+class Swarm:
+    """Its certificates last for two hours, and so does the grace period."""
+
+    def __init__(self, office: ControlFixture) -> None:
+        self.store, self.authority, self.cluster = office.store, office.authority, office.cluster
+        self.tokens = office.cluster.join_tokens
+        self.authority.now = self.now
+        self._loop_began = asyncio.get_running_loop().time()
+        self.skipped = timedelta(0)
+        """Add to it for time off, or a step of the clock."""
+
+    def now(self) -> datetime:
+        return NOW + self.skipped + timedelta(seconds=asyncio.get_running_loop().time() - self._loop_began)
+
+    async def run(self, span: timedelta) -> None:
+        """One term of a leader."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(span.total_seconds()):
+                await record_expiries(self.store, self.now)
+
+    async def back_after(self, span: timedelta) -> None:
+        self.skipped += span
+        await self.run(MINUTE)
+
+    async def join(self, token: str = "", feature_level: int = FEATURE_LEVEL) -> Identity:
+        key, csr = new_key_and_csr()
+        request = pb.IssueCertificateRequest(
+            token=token or self.tokens.worker, csr_pem=csr, feature_level=feature_level
+        )
+        identity = self._identity(await self.authority.issue(request, "10.0.0.2"), key)
+        await self.report(identity)
+        return identity
+
+    async def report(self, identity: Identity) -> None:
+        await self.edit(
+            identity, lambda node: node.description.certificate_expires_at.FromDatetime(identity.not_after)
+        )
+
+    async def edit(self, identity: Identity, change: Callable[[pb.Node], object]) -> None:
+        def edit(transaction) -> None:
+            with transaction.edit(transaction.get(pb.Node, identity.node_id)) as node:
+                change(node)
+
+        await self.store.update(edit)
+
+    async def renew(self, identity: Identity, token: str = "") -> Identity:
+        key, csr = new_key_and_csr()
+        proof = renewal_proof.prove(identity, csr, token)
+        request = pb.IssueCertificateRequest(csr_pem=csr, renewal=proof, feature_level=FEATURE_LEVEL)
+        return self._identity(await self.authority.issue(request, "10.0.0.2"), key)
+
+    async def assert_refused(self, identity: Identity, reason: str, token: str = "") -> None:
+        with pytest.raises(PermissionDenied, match=reason):
+            await self.renew(identity, token)
+
+    @staticmethod
+    def _identity(response: pb.IssueCertificateResponse, key: bytes) -> Identity:
+        return Identity.from_pem(
+            certificate_pem=response.certificate_pem, key_pem=key, root_pem=response.trusted_roots_pem
+        )
+
+
+def story(test: Callable[[Swarm, Identity], Awaitable[None]]) -> Callable[[], None]:
+    """Runs in virtual time, with a worker that has just joined."""
+
+    async def main() -> None:
+        swarm = Swarm(await an_office())
+        await test(swarm, await swarm.join())
+
+    run = wraps(test)(lambda: run_virtually(main))
+    del run.__wrapped__
+    return run
+
+
+@story
+async def test_a_node_renews_if_the_swarm_was_off_at_its_expiry(swarm: Swarm, worker: Identity) -> None:
+    await swarm.back_after(400 * DAY)
+
+    renewed = await swarm.renew(worker)
+
+    assert (renewed.node_id, renewed.role) == (worker.node_id, WORKER)
+    assert renewed.is_valid(swarm.now())
+    assert len(swarm.store.view.nodes) == 2
+
+
+@story
+async def test_a_step_of_the_clock_counts_as_time_off(swarm: Swarm, worker: Identity) -> None:
+    leading = asyncio.create_task(swarm.run(2 * MINUTE))
+    await asyncio.sleep(30)
+    swarm.skipped += 100 * DAY
+    await leading
+
+    await swarm.renew(worker)
+
+
+@story
+async def test_nobody_renews_before_the_leader_has_decided(swarm: Swarm, worker: Identity) -> None:
+    swarm.skipped += 400 * DAY
+
+    with pytest.raises(Unavailable):
+        await swarm.renew(worker)
+
+
+@story
+async def test_a_node_that_expired_while_the_swarm_ran_stays_refused(swarm: Swarm, worker: Identity) -> None:
+    await swarm.run(2 * HOUR + MINUTE)
+    await swarm.assert_refused(worker, AWAY)
+
+    await swarm.back_after(400 * DAY)
+    await swarm.assert_refused(worker, AWAY)
+
+    await swarm.back_after(datetime(1970, 1, 2, tzinfo=UTC) - swarm.now())
+    await swarm.back_after(NOW + 500 * DAY - swarm.now())
+    await swarm.assert_refused(worker, AWAY)
+
+
+@story
+async def test_a_clock_that_was_ahead_leaves_no_grace_behind(swarm: Swarm, worker: Identity) -> None:
+    await swarm.back_after(400 * DAY)
+    await swarm.back_after(-400 * DAY)
+
+    await swarm.run(2 * HOUR)
+
+    await swarm.assert_refused(worker, AWAY)
+
+
+@story
+async def test_the_grace_period_is_running_time_of_all_leaders(swarm: Swarm, worker: Identity) -> None:
+    for _ in range(3):
+        await swarm.back_after(400 * DAY)
+        await swarm.run(31 * MINUTE)
+    await swarm.renew(worker)
+
+    await swarm.run(31 * MINUTE)
+
+    await swarm.assert_refused(worker, AWAY)
+
+
+@story
+async def test_a_node_gains_nothing_by_reporting_an_expiry_in_the_past(
+    swarm: Swarm, worker: Identity
+) -> None:
+    leading = asyncio.create_task(swarm.run(2 * MINUTE))
+    await asyncio.sleep(30)
+    await swarm.report(replace(worker, not_after=NOW - DAY))
+    await leading
+
+    await swarm.back_after(DAY)
+
+    await swarm.assert_refused(worker, AWAY)
+
+
+@story
+async def test_a_removed_node_is_refused_even_with_a_token(swarm: Swarm, worker: Identity) -> None:
+    await swarm.back_after(400 * DAY)
+    await swarm.store.update(lambda transaction: transaction.delete(pb.Node, worker.node_id))
+
+    for token in ("", swarm.tokens.worker, swarm.tokens.manager):
+        await swarm.assert_refused(worker, "was removed from the swarm: run .* leave --force", token)
+
+
+@story
+async def test_a_node_with_another_key_is_refused(swarm: Swarm, worker: Identity) -> None:
+    await swarm.back_after(400 * DAY)
+    impostor = replace(worker, key_pem=new_key_and_csr()[0])
+
+    for token in ("", swarm.tokens.worker):
+        await swarm.assert_refused(impostor, "not signed with the key", token)
+
+
+@story
+async def test_a_proof_holds_only_for_its_own_request(swarm: Swarm, worker: Identity) -> None:
+    await swarm.back_after(400 * DAY)
+    proof = renewal_proof.prove(worker, new_key_and_csr()[1])
+
+    with pytest.raises(PermissionDenied, match="not signed with the key"):
+        await swarm.authority.issue(
+            pb.IssueCertificateRequest(csr_pem=new_key_and_csr()[1], renewal=proof), ""
+        )
+
+
+@story
+async def test_an_earlier_key_of_the_node_is_refused(swarm: Swarm, worker: Identity) -> None:
+    await swarm.run(20 * MINUTE)
+    await swarm.report(last := await swarm.renew(worker))
+    await swarm.back_after(400 * DAY)
+
+    for token in ("", swarm.tokens.worker):
+        await swarm.assert_refused(worker, "has had a newer certificate", token)
+    await swarm.renew(last)
+
+
+@story
+async def test_a_certificate_that_the_node_could_not_report_any_more_counts(
+    swarm: Swarm, worker: Identity
+) -> None:
+    await swarm.run(20 * MINUTE)
+    unreported = await swarm.renew(worker)
+    await swarm.back_after(400 * DAY)
+
+    await swarm.renew(unreported)
+
+
+@story
+async def test_another_swarms_node_is_refused(swarm: Swarm, worker: Identity) -> None:
+    await swarm.back_after(400 * DAY)
+    own_root = rotation.signer(swarm.cluster.root_ca)
+
+    # Two swarms may also have been given the same root.
+    for root, cluster_id in ((RootCA.create(NOW), worker.cluster_id), (own_root, "c2")):
+        key, csr = new_key_and_csr()
+        pem = root.sign(csr, node_id=worker.node_id, role=WORKER, cluster_id=cluster_id, now=NOW)
+        stranger = Identity.from_pem(certificate_pem=pem, key_pem=key, root_pem=root.certificate_pem)
+        await swarm.assert_refused(stranger, "not signed by this swarm|removed", swarm.tokens.worker)
+
+
+@story
+async def test_a_worker_cannot_vouch_for_a_certificate(swarm: Swarm, worker: Identity) -> None:
+    manager = split_certificates((await swarm.join(swarm.tokens.manager)).certificate_pem)[0]
+    own = split_certificates(worker.certificate_pem)[0]
+    key = serialization.load_pem_private_key(worker.key_pem, None)
+    made = x509.CertificateBuilder(own.subject, manager.subject, own.public_key(), 1, NOW, NOW + DAY)
+    chain = join_certificates([made.sign(key, hashes.SHA256()), own])
+
+    await swarm.assert_refused(replace(worker, certificate_pem=chain), "not signed by this swarm")
+
+
+@story
+async def test_a_token_brings_a_node_back_as_it_was(swarm: Swarm, worker: Identity) -> None:
+    await swarm.edit(worker, lambda node: node.spec.labels.update(disk="ssd"))
+    await swarm.run(3 * HOUR)
+    await swarm.assert_refused(worker, "invalid join token", swarm.tokens.worker[:-4] + "aaaa")
+
+    for token in (swarm.tokens.worker, swarm.tokens.manager):
+        renewed = await swarm.renew(worker, token)
+        assert (renewed.node_id, renewed.role) == (worker.node_id, WORKER)
+    assert swarm.store.view.nodes.get(worker.node_id).spec.labels == {"disk": "ssd"}
+
+
+@story
+async def test_a_workers_token_brings_no_manager_back(swarm: Swarm, worker: Identity) -> None:
+    await swarm.run(3 * HOUR)
+    await swarm.edit(worker, lambda node: setattr(node.spec, "role", MANAGER))
+
+    await swarm.assert_refused(worker, "needs the managers' join token", swarm.tokens.worker)
+    assert (await swarm.renew(worker, swarm.tokens.manager)).role == MANAGER
+
+
+@story
+async def test_a_demoted_manager_returns_as_a_worker(swarm: Swarm, _: Identity) -> None:
+    manager = await swarm.join(swarm.tokens.manager)
+    await swarm.edit(manager, lambda node: setattr(node.spec, "role", WORKER))
+    await swarm.back_after(400 * DAY)
+
+    assert (await swarm.renew(manager)).role == WORKER
+
+
+@story
+async def test_the_age_of_a_backup_is_no_time_off(swarm: Swarm, worker: Identity) -> None:
+    swarm.skipped += 400 * DAY
+    restored = single_manager_transaction(
+        swarm.store.view, node_id="new", address="a:1", hostname="h", now=swarm.now(), rng=random.Random(5)
+    )
+    node = next(c.object.node for c in restored.changes if c.object.node.id == worker.node_id)
+    await swarm.edit(worker, lambda stored: stored.CopyFrom(node))
+
+    await swarm.run(MINUTE)
+
+    await swarm.assert_refused(worker, AWAY)
+
+
+@story
+async def test_what_an_older_leader_has_marked_counts_if_that_ran_for_long(swarm: Swarm, _: Identity) -> None:
+    lost, long_ago, just_now = [await swarm.join() for _ in range(3)]
+    for identity, down_after in ((lost, HOUR), (long_ago, DAY), (just_now, 400 * DAY)):
+        status = pb.NodeStatus(state=pb.NODE_STATE_DOWN, message=CERTIFICATE_EXPIRED)
+        status.down_since.FromDatetime(NOW + down_after)
+        await swarm.edit(identity, lambda node, status=status: node.status.CopyFrom(status))
+
+    await swarm.back_after(400 * DAY + HOUR)
+
+    await swarm.assert_refused(lost, AWAY)
+    await swarm.assert_refused(long_ago, AWAY)
+    await swarm.renew(just_now)
+
+
+@story
+async def test_certificates_begin_with_the_root_unless_the_node_is_older(swarm: Swarm, _: Identity) -> None:
+    swarm.skipped += 400 * DAY
+
+    new, old = await swarm.join(), await swarm.join(feature_level=7)
+
+    assert new.not_before == new.issuer_not_before < NOW
+    assert old.not_before == old.signed_at - HOUR
+    assert new.lifetime == old.lifetime == 2 * HOUR
+
+
+@story
+async def test_nothing_is_signed_before_the_root_begins(swarm: Swarm, worker: Identity) -> None:
+    swarm.skipped -= 2 * DAY
+
+    with pytest.raises(FailedPrecondition, match="set that clock"):
+        await swarm.renew(worker)
