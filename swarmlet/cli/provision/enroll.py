@@ -319,12 +319,20 @@ def _enroll(
 
 def _rejoin_if_expired(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
     """Gives a member whose certificate has expired the token with which it renews that."""
+    from swarmlet.rules.departure import down_cause
+
     if node.status.state == pb.NODE_STATE_READY:
         return
     daemon = connect(options, host)
     if daemon.read(daemon.local.Info, pb.SwarmInfoRequest()).certificate_expired:
         is_manager = node.spec.role == pb.NODE_ROLE_MANAGER or node.HasField("manager_status")
         _join(client, daemon, "manager" if is_manager else "worker", pb.SwarmJoinRequest())
+    elif down_cause(node) == pb.DOWN_CAUSE_CERTIFICATE_EXPIRED and _lacks_session(options, host):
+        raise Refused(
+            "its certificate has expired, and its daemon does not renew that. If its clock is behind, set "
+            f'it. If it runs 0.6 or older, run "swarmlet -H {host.destination.url} swarm leave --force", and '
+            "add it again: it gets a new id, and keeps its labels"
+        )
 
 
 def _join(manager: Client, daemon: Client, role: str, request: pb.SwarmJoinRequest) -> str:

@@ -5,6 +5,7 @@ The commands, their client and the swarm's Control are real.
 
 import asyncio
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 
 from click.testing import CliRunner
@@ -35,6 +36,8 @@ class Server:
     node_id: str = ""
     is_installed: bool = False
     volumes: list = field(default_factory=list)
+    has_expired: bool = False
+    renewed_with: str = ""
 
 
 class Servers:
@@ -111,6 +114,11 @@ class Servers:
 
     def join(self, address, request):
         server, tokens = self.by_address[address], self.cluster.view.cluster().join_tokens
+        if server.has_expired:
+            server.has_expired, server.renewed_with = False, request.token
+            self.consensus.reached |= {server.node_id}
+            self.change(partial(_set_ready, server.node_id))
+            return pb.SwarmJoinResponse()
         role = MANAGER if request.token == tokens.manager else WORKER
         node = a_node(server.hostname, role=role, availability=request.availability)
         node.status.addr, server.node_id = address, node.id
@@ -176,6 +184,11 @@ class Servers:
         self.changed()
 
 
+def _set_ready(node_id, transaction):
+    with transaction.edit(transaction.get(pb.Node, node_id)) as changed:
+        changed.status.state = pb.NODE_STATE_READY
+
+
 def _set_tokens(transaction):
     with transaction.edit(transaction.view.cluster()) as changed:
         changed.join_tokens.manager, changed.join_tokens.worker = "manager", "worker"
@@ -192,7 +205,11 @@ class _Client(Client):
         if not self._destinations:
             raise CannotConnect("No route to host")
         self.local = SimpleNamespace(
-            Info=lambda *_, **__: pb.SwarmInfoResponse(node_id=self._node_id, control_available=self._votes),
+            Info=lambda *_, **__: pb.SwarmInfoResponse(
+                node_id=self._node_id,
+                control_available=self._votes,
+                certificate_expired=servers.by_address[self.remote.host].has_expired,
+            ),
             Join=lambda request, **_: servers.join(self.remote.host, request),
             Leave=lambda *_, **__: servers.leave(self.remote.host),
         )

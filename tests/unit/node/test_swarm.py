@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -45,6 +46,8 @@ async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch
     done: list[str] = []
 
     class TakenPorts:
+        sign_own_certificate = None
+
         def __init__(self, **_: object) -> None:
             done.append("made")
 
@@ -57,7 +60,10 @@ async def test_a_manager_whose_ports_are_taken_leaves_nothing_behind(monkeypatch
     monkeypatch.setattr("swarmlet.node.manager.manager.Manager", TakenPorts)
     parts = ("_config", "_state", "keystore", "identity", "_now", "_rng")
     node = SimpleNamespace(
-        manager=None, membership=SimpleNamespace(advertise_addr=""), **dict.fromkeys(parts)
+        manager=None,
+        membership=SimpleNamespace(advertise_addr=""),
+        _renewer=AsyncMock(),
+        **dict.fromkeys(parts),
     )
 
     with pytest.raises(FailedPrecondition):

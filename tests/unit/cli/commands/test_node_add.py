@@ -9,11 +9,12 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.cli.commands.network import diagnose
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.provision import replace
+from swarmlet.cli.provision import enroll, replace
 from swarmlet.control.bootstrap import new_node
+from swarmlet.rules.departure import CERTIFICATE_EXPIRED
 from swarmlet.rules.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
-from tests.unit.cli.provisioning import WORKER, Interrupted, Server
+from tests.unit.cli.provisioning import MANAGER, WORKER, Interrupted, Server
 
 REPLACED = ["node1 10.0.0.1 votes", "node2 10.0.0.2 votes", "node3 10.0.0.3 votes"]
 
@@ -73,6 +74,36 @@ def test_the_entry_of_an_unfinished_join_is_neither_awaited_nor_taken_for_the_fo
 
     assert result.exit_code == 0 and "unfinished" not in result.output and "named node3" not in result.output
     assert labels_at(servers, "10.0.0.3")["disk"] == "ssd"
+
+
+@pytest.mark.parametrize(("role", "token"), [(WORKER, "worker"), (MANAGER, "manager")])
+def test_an_expired_member_returns_as_itself_with_the_token_of_its_role(servers, role, token):
+    servers.node(1), servers.node(2)
+    node = servers.node(3, role, is_down=True, labels={"disk": "ssd"})
+    server = servers.by_address["10.0.0.3"] = Server("node3", node.id, is_installed=True, has_expired=True)
+
+    result = servers.run("node add root@10.0.0.3")
+
+    assert result.exit_code == 0 and f"is a {token} of the swarm" in result.output
+    assert (server.node_id, server.renewed_with) == (node.id, token)
+    assert labels_at(servers, "10.0.0.3")["disk"] == "ssd"
+
+
+def test_an_expired_member_that_cannot_renew_is_not_waited_for(servers, monkeypatch):
+    monkeypatch.setattr(enroll, "_SESSION_TIMEOUT_SECONDS", 0.0)
+    servers.node(1)
+    node = servers.node(3, WORKER, is_down=True)
+    servers.by_address["10.0.0.3"] = Server("node3", node.id, is_installed=True)
+
+    def expire(transaction):
+        with transaction.edit(transaction.get(pb.Node, node.id)) as changed:
+            changed.status.message = CERTIFICATE_EXPIRED
+
+    servers.change(expire)
+
+    result = servers.run("node add root@10.0.0.3")
+
+    assert result.exit_code == 1 and "If it runs 0.6 or older" in result.output
 
 
 def test_a_given_role_wins_over_that_of_the_former_node(servers, lost):
