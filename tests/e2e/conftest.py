@@ -66,13 +66,18 @@ class Commands:
         """What the command wrote: to standard output, or with `fails` or `errors` all that it said."""
         host = self.host if not node else f"unix://{self.directory / node / 'swarmlet.sock'}"
         environment = {**os.environ, "SWARMLET_LAB_DIR": str(self.directory), "SWARMLET_HOST": host}
-        done = cli_runner.run(words, environment=environment, stdin=stdin, timeout=timeout)
+        done = self._run(words, environment, stdin, timeout)
         output = f"swarmlet {' '.join(words)}: status {done.returncode}\n{done.stdout}{done.stderr}"
         if done.returncode != 0 and not fails and "The swarm does not have a leader" in done.stderr:
             raise NoLeader(output)
         assert (done.returncode != 0) == fails, output
         assert "Traceback" not in done.stderr, output
         return done.stdout + done.stderr if fails or errors else done.stdout
+
+    def _run(
+        self, words: Sequence[str], environment: dict[str, str], stdin: str, timeout: float
+    ) -> subprocess.CompletedProcess[str]:
+        return cli_runner.run(words, environment=environment, stdin=stdin, timeout=timeout)
 
     def lab(self, *words: str, fails: bool = False) -> str:
         return self.swarmlet("lab", *words, fails=fails)
@@ -285,9 +290,9 @@ def _answers(host: str) -> bool:
 class Daemons:
     """Starts bare `swarmlet daemon`s; ends what is left of them, and their tasks."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, workers: int = 0) -> None:
         self.directory = directory
-        plan = layout.plan(directory, managers=3, workers=0, runtime="process")
+        plan = layout.plan(directory, managers=3, workers=workers, runtime="process")
         self.nodes = {node.name: node for node in plan.nodes}
         self._processes: list[subprocess.Popen[str]] = []
         self._by_name: dict[str, subprocess.Popen[str]] = {}
@@ -313,9 +318,15 @@ class Daemons:
             **os.environ,
             layout.LAB_VARIABLE: str(self.directory),
             layout.NODE_VARIABLE: str(node.directory),
-            **({} if build is None else {"PYTHONPATH": str(build)}),
+            **self._environment(name, build),
         }
-        process = subprocess.Popen(
+        process = self._spawn(name, words, environment)
+        self._processes.append(process)
+        self._by_name[name] = process
+        return process
+
+    def _spawn(self, name: str, words: Sequence[str], environment: dict[str, str]) -> subprocess.Popen[str]:
+        return subprocess.Popen(
             words,
             env=environment,
             stderr=subprocess.PIPE,
@@ -323,9 +334,9 @@ class Daemons:
             text=True,
             start_new_session=True,
         )
-        self._processes.append(process)
-        self._by_name[name] = process
-        return process
+
+    def _environment(self, name: str, build: Path | None) -> dict[str, str]:
+        return {} if build is None else {"PYTHONPATH": str(build)}
 
     def ready(self, name: str, *, flags: Sequence[str] = (), build: Path | None = None) -> Commands:
         """Starts one and waits until its socket answers."""
