@@ -134,6 +134,7 @@ class Hello(_message.Message):
     TRANSPORT_FIELD_NUMBER: _builtins.int
     HAS_REPORTED_ALL_FIELD_NUMBER: _builtins.int
     CHECKS_TASKS_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """Where the agent is reached by others; empty: as the manager sees it."""
     boot_id: _builtins.str
@@ -151,6 +152,10 @@ class Hello(_message.Message):
     """The agent answers NodeStatus.returned_at."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
+    @_builtins.property
+    def clock(self) -> _timestamp_pb2.Timestamp:
+        """What the node's clock shows."""
+
     def __init__(
         self,
         *,
@@ -163,10 +168,11 @@ class Hello(_message.Message):
         transport: Global___SessionTransport.ValueType = ...,
         has_reported_all: _builtins.bool = ...,
         checks_tasks: _builtins.bool = ...,
+        clock: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "checks_tasks", b"checks_tasks", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_id", b"boot_id", "checks_tasks", b"checks_tasks", "clock", b"clock", "description", b"description", "has_reported_all", b"has_reported_all", "nodes_digest", b"nodes_digest", "services_digest", b"services_digest", "takes_changes", b"takes_changes", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -345,6 +351,7 @@ class AgentMessage(_message.Message):
     NOT_READY_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
     INDIRECT_HEARTBEAT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
     UNREACHABLE_MANAGERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
@@ -373,6 +380,10 @@ class AgentMessage(_message.Message):
         """
 
     @_builtins.property
+    def clock(self) -> _timestamp_pb2.Timestamp:
+        """As in Hello: after the node's clock was set, and now and then."""
+
+    @_builtins.property
     def unreachable_managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With the first message: the addresses of managers that have not answered this agent.
         If the leader's is one of them, a follower relays the session, also in a small swarm.
@@ -390,13 +401,14 @@ class AgentMessage(_message.Message):
         not_ready: Global___NotReady | None = ...,
         copy: Global___NotReady | None = ...,
         indirect_heartbeat: Global___Heartbeat | None = ...,
+        clock: _timestamp_pb2.Timestamp | None = ...,
         unreachable_managers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "clock", b"clock", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "unreachable_managers", b"unreachable_managers", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "clock", b"clock", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "unreachable_managers", b"unreachable_managers", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy", "indirect_heartbeat"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy", "indirect_heartbeat", "clock"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

@@ -618,6 +618,7 @@ class Cluster(_message.Message):
     BACKUPS_FIELD_NUMBER: _builtins.int
     ROUTER_PULL_AUTH_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
+    CLOCK_STEPS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     root_rotation_in_progress: _builtins.bool
     subnet_size: _builtins.int
@@ -676,6 +677,10 @@ class Cluster(_message.Message):
     def recovery(self) -> Global___Recovery:
         """From `swarm restore` until `swarm resume`. Schedules are paused while it is present."""
 
+    @_builtins.property
+    def clock_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClockStep]:
+        """The last few, the oldest first. From feature level 8 on."""
+
     def __init__(
         self,
         *,
@@ -702,14 +707,51 @@ class Cluster(_message.Message):
         backups: Global___ClusterBackups | None = ...,
         router_pull_auth: _builtins.bytes = ...,
         recovery: Global___Recovery | None = ...,
+        clock_steps: _abc.Iterable[Global___ClockStep] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "spec", b"spec", "tls_info", b"tls_info", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_tokens", b"access_tokens", "acme_account", b"acme_account", "backups", b"backups", "clock_steps", b"clock_steps", "created_at", b"created_at", "data_path_port", b"data_path_port", "default_addr_pool", b"default_addr_pool", "desired_root_pem", b"desired_root_pem", "feature_level", b"feature_level", "id", b"id", "ingress_removed", b"ingress_removed", "join_tokens", b"join_tokens", "notifications", b"notifications", "overlay_keys", b"overlay_keys", "recovery", b"recovery", "root_ca", b"root_ca", "root_rotation_in_progress", b"root_rotation_in_progress", "router_pull_auth", b"router_pull_auth", "spec", b"spec", "subnet_size", b"subnet_size", "tls_info", b"tls_info", "unlock_key", b"unlock_key", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class ClockStep(_message.Message):
+    """The leader's clock was set, or a manager with a different clock began to lead."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    BY_NS_FIELD_NUMBER: _builtins.int
+    TOTAL_NS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The last entry of the log before it."""
+    by_ns: _builtins.int
+    """Negative if the clock went back."""
+    total_ns: _builtins.int
+    """The sum of this step and all earlier ones."""
+    @_builtins.property
+    def at(self) -> _timestamp_pb2.Timestamp:
+        """What the clock showed just before it."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        at: _timestamp_pb2.Timestamp | None = ...,
+        by_ns: _builtins.int = ...,
+        total_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "by_ns", b"by_ns", "index", b"index", "total_ns", b"total_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClockStep: _TypeAlias = ClockStep  # noqa: Y015
 
 @_typing.final
 class Recovery(_message.Message):
@@ -1583,6 +1625,7 @@ class NodeDescription(_message.Message):
     PUSHED_IMAGES_FIELD_NUMBER: _builtins.int
     REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_STARTS_AT_FIELD_NUMBER: _builtins.int
     PORT_CONFLICTS_FIELD_NUMBER: _builtins.int
     BROKEN_PATHS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
@@ -1624,6 +1667,8 @@ class NodeDescription(_message.Message):
     @_builtins.property
     def certificate_expires_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
+    def certificate_starts_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
     def port_conflicts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Published ports on which a program of the host listens, as messages for users."""
 
@@ -1651,12 +1696,13 @@ class NodeDescription(_message.Message):
         pushed_images: _abc.Iterable[_builtins.str] | None = ...,
         reboot_required: _builtins.bool = ...,
         certificate_expires_at: _timestamp_pb2.Timestamp | None = ...,
+        certificate_starts_at: _timestamp_pb2.Timestamp | None = ...,
         port_conflicts: _abc.Iterable[_builtins.str] | None = ...,
         broken_paths: _abc.Iterable[Global___BrokenPath] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1771,6 +1817,7 @@ class NodeStatus(_message.Message):
     REPORTS_DUE_AT_FIELD_NUMBER: _builtins.int
     RETURNED_AT_FIELD_NUMBER: _builtins.int
     DOWN_CAUSE_FIELD_NUMBER: _builtins.int
+    CLOCK_OFFSET_SECONDS_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     addr: _builtins.str
@@ -1778,6 +1825,8 @@ class NodeStatus(_message.Message):
     """The node is from a restored backup and has not been heard of since: its host may join as a new node."""
     down_cause: Global___DownCause.ValueType
     """What `message` says, for programs. Not set below feature level 7."""
+    clock_offset_seconds: _builtins.int
+    """By how much its clock is ahead of the leader's; negative if behind, and 0 within a minute."""
     @_builtins.property
     def caller(self) -> Global___NodeCaller:
         """Present if the node has called from another address than it advertises."""
@@ -1818,10 +1867,11 @@ class NodeStatus(_message.Message):
         reports_due_at: _timestamp_pb2.Timestamp | None = ...,
         returned_at: _timestamp_pb2.Timestamp | None = ...,
         down_cause: Global___DownCause.ValueType = ...,
+        clock_offset_seconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "down_since", b"down_since", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "down_cause", b"down_cause", "down_since", b"down_since", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "caller", b"caller", "clock_offset_seconds", b"clock_offset_seconds", "down_cause", b"down_cause", "down_since", b"down_since", "gaps", b"gaps", "is_from_backup", b"is_from_backup", "message", b"message", "reports_due_at", b"reports_due_at", "returned_at", b"returned_at", "silent_since", b"silent_since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2941,6 +2991,7 @@ class Task(_message.Message):
     MOVES_TO_FIELD_NUMBER: _builtins.int
     TAKES_PLACE_OF_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
     LEFT_VOLUMES_ON_FIELD_NUMBER: _builtins.int
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     SHARED_PATHS_FIELD_NUMBER: _builtins.int
@@ -2972,6 +3023,8 @@ class Task(_message.Message):
     """How many before it in its slot ended by themselves one after the other, each soon after
     its start; counted where the restart policy has a max_delay.
     """
+    sequence: _builtins.int
+    """Counts the tasks of its slot, from 1. Set from feature level 8 on."""
     left_volumes_on: _builtins.str
     """The hostname of the node with the slot's sticky volumes, if this task had to go to another one."""
     one_off: Global___OneOff.ValueType
@@ -3061,6 +3114,7 @@ class Task(_message.Message):
         moves_to: _builtins.str = ...,
         takes_place_of: _builtins.str = ...,
         restarts: _builtins.int = ...,
+        sequence: _builtins.int = ...,
         left_volumes_on: _builtins.str = ...,
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         shared_paths: _abc.Iterable[_builtins.str] | None = ...,
@@ -3073,7 +3127,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

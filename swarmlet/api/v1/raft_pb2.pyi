@@ -21,6 +21,27 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _RefusalCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RefusalCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefusalCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    REFUSAL_CAUSE_BY_PEER: _RefusalCause.ValueType  # 0
+    """It has closed the connection after the handshake, and has not said why."""
+    REFUSAL_CAUSE_EXPIRED: _RefusalCause.ValueType  # 1
+    """Its certificate, by this manager's clock."""
+    REFUSAL_CAUSE_NOT_YET_VALID: _RefusalCause.ValueType  # 2
+
+class RefusalCause(_RefusalCause, metaclass=_RefusalCauseEnumTypeWrapper): ...
+
+REFUSAL_CAUSE_BY_PEER: RefusalCause.ValueType  # 0
+"""It has closed the connection after the handshake, and has not said why."""
+REFUSAL_CAUSE_EXPIRED: RefusalCause.ValueType  # 1
+"""Its certificate, by this manager's clock."""
+REFUSAL_CAUSE_NOT_YET_VALID: RefusalCause.ValueType  # 2
+Global___RefusalCause: _TypeAlias = RefusalCause  # noqa: Y015
+
 @_typing.final
 class RaftMember(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -500,6 +521,7 @@ class RaftConditions(_message.Message):
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     UNREACHABLE_LEADER_ID_FIELD_NUMBER: _builtins.int
     FOLLOWER_IDS_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     stall_seconds: _builtins.float
     """How long messages between managers were held up repeatedly in the last minute."""
     configured_timeout_seconds: _builtins.float
@@ -515,6 +537,8 @@ class RaftConditions(_message.Message):
 
     @_builtins.property
     def follower_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerRefusal]: ...
     def __init__(
         self,
         *,
@@ -525,14 +549,43 @@ class RaftConditions(_message.Message):
         timeout_seconds: _builtins.float = ...,
         unreachable_leader_id: _builtins.str = ...,
         follower_ids: _abc.Iterable[_builtins.str] | None = ...,
+        refusals: _abc.Iterable[Global___PeerRefusal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_timeout_seconds", b"configured_timeout_seconds", "follower_ids", b"follower_ids", "silent_leader_ids", b"silent_leader_ids", "slow_disks", b"slow_disks", "stall_seconds", b"stall_seconds", "timeout_seconds", b"timeout_seconds", "unreachable_leader_id", b"unreachable_leader_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_timeout_seconds", b"configured_timeout_seconds", "follower_ids", b"follower_ids", "refusals", b"refusals", "silent_leader_ids", b"silent_leader_ids", "slow_disks", b"slow_disks", "stall_seconds", b"stall_seconds", "timeout_seconds", b"timeout_seconds", "unreachable_leader_id", b"unreachable_leader_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftConditions: _TypeAlias = RaftConditions  # noqa: Y015
+
+@_typing.final
+class PeerRefusal(_message.Message):
+    """Another manager answers, but the last connection to it failed on a certificate."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    CLOCK_SECONDS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    cause: Global___RefusalCause.ValueType
+    clock_seconds: _builtins.int
+    """What this manager's clock showed, in seconds since 1970."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        cause: Global___RefusalCause.ValueType = ...,
+        clock_seconds: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "clock_seconds", b"clock_seconds", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerRefusal: _TypeAlias = PeerRefusal  # noqa: Y015
 
 @_typing.final
 class SnapshotHeader(_message.Message):
