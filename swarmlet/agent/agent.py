@@ -15,6 +15,7 @@ from datetime import datetime
 import structlog
 
 from swarmlet import __version__
+from swarmlet.agent.clock_reports import ClockReports
 from swarmlet.agent.diagnostics import NetworkDiagnostics
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.logs import LogPublisher
@@ -77,7 +78,7 @@ class Agent:
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
         probe_paths: Probe | None = None,
         is_reboot_required: Callable[[], bool] = lambda: False,
-        certificate_expiry: Callable[[], datetime] | None = None,
+        certificate_dates: Callable[[], tuple[datetime, datetime]] | None = None,
     ) -> None:
         """`address` is where others reach this node; empty: the address that the manager sees.
 
@@ -98,9 +99,10 @@ class Agent:
         self._known_address = address
         """The node's address as the managers know it."""
         self._now = now
+        self._clock = ClockReports(now)
         self._on_session = on_session
         self._tls_info = tls_info
-        self._certificate_expiry = certificate_expiry
+        self._certificate_dates = certificate_dates
         self._guests = standalone_containers
         self._describe_network = describe_network
         self._is_reboot_required = is_reboot_required
@@ -293,6 +295,7 @@ class Agent:
                 boot_id=self._boot_id,
                 takes_changes=True,
                 checks_tasks=True,
+                clock=self._clock.report(),
                 services_digest=self._worker.services_digest,
                 nodes_digest=self._worker.nodes_digest,
                 transport=session.transport,
@@ -431,6 +434,8 @@ class Agent:
     async def _send_heartbeats(self, session: LinkSession) -> None:
         while True:
             await session.send(pb.AgentMessage(heartbeat=pb.Heartbeat()))
+            if self._clock.is_due():
+                await session.send(pb.AgentMessage(clock=self._clock.report()))
             self._period_changed.clear()
             try:
                 # A new period counts at once: the manager already expects heartbeats by it.
@@ -467,8 +472,10 @@ class Agent:
         tls_info = self._tls_info()
         if tls_info != pb.TLSInfo():
             description.tls_info.CopyFrom(tls_info)
-        if self._certificate_expiry is not None:
-            description.certificate_expires_at.FromDatetime(self._certificate_expiry())
+        if self._certificate_dates is not None:
+            not_before, not_after = self._certificate_dates()
+            description.certificate_starts_at.FromDatetime(not_before)
+            description.certificate_expires_at.FromDatetime(not_after)
         if self._guests is not None:
             del description.guests[:]
             description.guests.extend(await self._guests())

@@ -35,7 +35,7 @@ node's description says which level its version knows.
 6: claims for paths of a node; one-off tasks with settings of their own; mounted files of a project that keep
    what tasks save.
 7: disruption budgets; causes beside the texts of errors.
-8: records of work that has several steps.
+8: records of work that has several steps; steps of the leader's clock.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -73,6 +73,8 @@ DATA_FOLDERS_LEVEL = 7
 
 They also report the first write to an empty volume at once, and not only when its task ends.
 """
+CLOCK_STEPS_LEVEL = 8
+"""Leaders of this level record the steps of their clocks, and count the tasks of each slot."""
 WORK_LEVEL = 8
 STOP_SETTINGS_LEVEL = 8
 """Nodes of this level stop a task by the settings that come with the order to stop."""

@@ -6,7 +6,8 @@ orchestrator one whose time has come; both by `begin_run`.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
@@ -52,9 +53,30 @@ def validate_schedule(schedule: pb.Schedule) -> None:
 
 def next_run(schedule: pb.Schedule, after: datetime) -> datetime:
     """Returns when a valid schedule first comes due after `after`."""
-    times = CronSim(schedule.cron, after.astimezone(_zone(schedule)))
+    zone = _zone(schedule)
+    local = after.astimezone(zone)
+    times: Iterator[datetime]
+    if has_fixed_times(schedule):
+        # CronSim has this rule too, but not for six fields.
+        times = (_first_shown(time, zone) for time in CronSim(schedule.cron, local.replace(tzinfo=None)))
+    else:
+        times = CronSim(schedule.cron, local)
     # In the hour that a clock set back repeats, CronSim first names a time in the hour before.
     return next(at for at in (time.astimezone(UTC) for time in times) if at > after)
+
+
+def has_fixed_times(schedule: pb.Schedule) -> bool:
+    """Whether a valid schedule names its minutes and hours. Debian's cron runs each such time once a day."""
+    return not any(field.startswith("*") for field in schedule.cron.split()[-5:-3])
+
+
+def _first_shown(time: datetime, zone: ZoneInfo) -> datetime:
+    """Returns when the zone's clocks first show a time, or when they skip it for daylight saving."""
+    while True:
+        at = time.replace(tzinfo=zone, fold=0)
+        if at.astimezone(UTC).astimezone(zone).replace(tzinfo=None) == time:
+            return at
+        time = time.replace(second=0) + timedelta(minutes=1)
 
 
 def _zone(schedule: pb.Schedule) -> ZoneInfo:

@@ -164,7 +164,7 @@ def _is_superseded(
     # Without data, a healthy stand-in keeps the place only after the window. A failing one never does.
     if not any(is_running(other) and s.is_healthy(other) for other in started):
         return False
-    window_end = time_of(task.node_lost_at) + RETURN_WINDOW
+    window_end = s.clock.time_of(task, task.node_lost_at) + RETURN_WINDOW
     if is_over(window_end, RETURN_WINDOW, s.now):
         return True
     plan.requeue_at(window_end)
@@ -223,7 +223,8 @@ def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
     whether its restart policy has given up.
     """
     task = tx.get(pb.Task, planned.id)
-    if task is None or not task.may_return or tx.get(pb.Service, task.service_id) != s.service:
+    service = tx.get(pb.Service, planned.service_id)
+    if task is None or not task.may_return or service is None or service.version != s.service.version:
         return
     if _judge(s, task, ReconcilePlan()) is not _Verdict.REINSTATE:
         return

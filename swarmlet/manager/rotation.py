@@ -8,12 +8,13 @@ of an unfinished join most likely has no host that could come back, so it is rem
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.ca import rotation
 from swarmlet.manager.reconcile import ClusterController, Key, ReconcilePlan, Step, edit
 from swarmlet.rules.joins import is_unfinished_join
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
@@ -61,7 +62,7 @@ class UnfinishedJoins:
         if not _is_rotating(view):
             return plan
         for node in filter(is_unfinished_join, view.nodes):
-            deadline = node.created_at.ToDatetime(UTC) + JOIN_TIMEOUT
+            deadline = ClockSteps(view).time_of(node, node.created_at) + JOIN_TIMEOUT
             if deadline <= now:
                 plan.edits.append(_remove_unfinished(node.id))
             else:

@@ -44,4 +44,4 @@ def interval_of(autoscale: pb.Autoscale) -> timedelta:
 
 
 def _recent(samples: Iterable[tuple[datetime, int]], now: datetime, window: timedelta = KEPT) -> _Samples:
-    return [sample for sample in samples if now - window < sample[0]]
+    return [sample for sample in samples if now - window < sample[0] <= now]

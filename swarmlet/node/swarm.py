@@ -144,7 +144,7 @@ class SwarmNode:
             tables=table_file(state, self.network.table_after_reboot),
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
-            certificate_expiry=lambda: self.identity.not_after,
+            certificate_dates=lambda: (self.identity.not_before, self.identity.not_after),
             standalone_containers=self.network.guests,
             describe_network=self.network.describe,
             probe_paths=self.network.probe_paths,

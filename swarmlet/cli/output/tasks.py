@@ -94,7 +94,9 @@ def write_tasks(
     """Prints tasks by service and slot, the newest of a slot first, the older ones indented below it."""
     names = Names() if no_resolve else Names.fetch(client)
     now = datetime.now(UTC)
-    ordered = sorted(tasks, key=lambda t: (t.created_at.seconds, t.created_at.nanos), reverse=True)
+    ordered = sorted(
+        tasks, key=lambda t: (t.sequence, t.created_at.seconds, t.created_at.nanos), reverse=True
+    )
     ordered.sort(key=lambda t: natural_key(names.task(t)))
     is_table = (template or "table").startswith("table")
     stopping = stopping_tasks(ordered)

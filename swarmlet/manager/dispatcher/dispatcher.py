@@ -40,6 +40,7 @@ from swarmlet.manager.dispatcher.copies import Copies, caller_of
 from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
 from swarmlet.manager.dispatcher.metrics import TaskMetrics
+from swarmlet.manager.dispatcher.node_clocks import NodeClocks
 from swarmlet.manager.dispatcher.session import MessageSink, Session, begun
 from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
@@ -101,6 +102,7 @@ class Dispatcher:
         self._liveness = Liveness(store, now=now, period_seconds=self._period_seconds)
         self._copies = Copies(store, self._liveness, managers)
         self._descriptions = Descriptions(store)
+        self._clocks = NodeClocks(store, now=now)
 
     # ---- the leader's part
 
@@ -115,6 +117,7 @@ class Dispatcher:
                 group.create_task(self.statuses.run())
                 group.create_task(self._liveness.run())
                 group.create_task(self._copies.run())
+                group.create_task(self._clocks.run())
         finally:
             self._leads.clear()
             self.draining.clear()
@@ -443,6 +446,8 @@ class Dispatcher:
             return None
         hello = first.hello
         period_seconds = self._jittered(self._period_seconds())
+        if hello.HasField("clock"):
+            self._clocks.note(node_id, hello.clock)
         await self._liveness.register(node_id, hello, caller, period_seconds)
         begin = partial(self._begin_session, node_id, sink, hello, period_seconds)
         return await begun(self.store.time_slicer, begin)
@@ -497,6 +502,8 @@ class Dispatcher:
             case "description":
                 validation.check_description(message.description)
                 self._descriptions.take(session, message.description)
+            case "clock":
+                self._clocks.note(session.node_id, message.clock)
             case "hello" | "not_ready" | "copy" | "indirect_heartbeat":
                 raise InvalidArgument("a session has one hello message, at its beginning")
             case None:

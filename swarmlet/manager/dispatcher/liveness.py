@@ -348,6 +348,8 @@ def _as_ready(
     changed = pb.Node()
     changed.CopyFrom(node)
     changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=caller.addr))
+    if hello.HasField("clock"):
+        changed.status.clock_offset_seconds = node.status.clock_offset_seconds
     if node.status.HasField("silent_since"):
         gap = _gap(node.status.silent_since.ToDatetime(UTC), now)
     changed.status.gaps.extend([*node.status.gaps, *filter(None, [gap])][-GAPS_MAX:])

@@ -13,10 +13,11 @@ from math import ceil
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.manager.orchestrator.tasks import is_over, time_of
+from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.manager.usage import UsageCache, interval_of
 from swarmlet.rules.privileges import spec_refusal
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
@@ -53,9 +54,12 @@ class Autoscaler:
         bounds = service.spec.mode.replicated.autoscale
         interval = interval_of(bounds)
         # A step has the service planned again at once, but the next step needs new measurements.
-        is_rested = is_over(time_of(service.autoscale_status.scaled_at) + interval, interval, now)
+        clock = ClockSteps(view)
+        is_rested = is_over(
+            clock.time_of(service, service.autoscale_status.scaled_at) + interval, interval, now
+        )
         shares = self._shares(view, service, now) if is_rested else []
-        desired = self._wanted(service, shares, now) if is_rested else replicas
+        desired = self._wanted(service, shares, clock.steady(now)) if is_rested else replicas
         plan = ReconcilePlan(requeue=now + interval)
         bounded = min(max(desired, bounds.min), bounds.max)
         if bounded > replicas and (refused := spec_refusal(view.cluster(), service.spec)):

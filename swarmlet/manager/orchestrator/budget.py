@@ -25,6 +25,7 @@ from swarmlet.rules.budget import budget_group
 from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
 from swarmlet.rules.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.util.plurals import counted
@@ -54,6 +55,7 @@ class Budget:
         self._view = view
         self._service = service
         self._now = now
+        self._clock = ClockSteps(view)
         self._wait: pb.BudgetWait | None = None
         self._is_asked = False
         self.is_set = service.spec.HasField("disruption_budget")
@@ -138,8 +140,10 @@ class Budget:
         # One more period allows for their jitter, and for storing the state.
         detection = timedelta(seconds=(MISSED_PERIODS + 1) * period_seconds)
         node = self._view.nodes.get(task.node_id) or pb.Node()
-        began = [self._service.update_status.started_at, *([] if takes_tasks(node) else [node.updated_at])]
-        if all(is_over(time_of(at) + detection, detection, self._now) for at in began):
+        began = [self._clock.time_of(self._service, self._service.update_status.started_at)]
+        if not takes_tasks(node):
+            began.append(self._clock.time_of(node, node.updated_at))
+        if all(is_over(at + detection, detection, self._now) for at in began):
             return None
         return pb.BudgetWait(
             reason=f"{task.name} keeps running until the nodes of the others have proved alive",
@@ -166,7 +170,8 @@ class Budget:
         """Returns None if one of a slot's tasks counts."""
         monitor = nanoseconds(monitor_ns)
         running = [task for task in tasks if is_running(task) and self._is_confirmed(task)]
-        if any(is_over(time_of(task.running_since) + monitor, monitor, self._now) for task in running):
+        starts = (self._clock.time_of(task, task.running_since) for task in running)
+        if any(is_over(at + monitor, monitor, self._now) for at in starts):
             return None
         if running:
             return Missing(f"{name} has run for {format_duration(monitor_ns)}", _has_failed(tasks), True)

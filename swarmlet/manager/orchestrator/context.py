@@ -18,6 +18,7 @@ from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, 
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.revision import Revision, is_held_back
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 
 SETTLE = timedelta(seconds=2)
@@ -28,11 +29,15 @@ Whatever cannot run (a wrong argument, a variable that is missing) ends within i
 
 
 class PlanContext:
-    """What every slot of one service is judged by, in one plan."""
+    """What every slot of one service is judged by, in one plan.
+
+    `service` and the tasks of `sort_slot` have their times by the present clock, which `now` is of.
+    """
 
     def __init__(self, view: Tables, service: pb.Service, now: datetime) -> None:
         self.view = view
-        self.service = service
+        self.clock = ClockSteps(view)
+        self.service = self.clock.service(service)
         self.now = now
         self._nodes: dict[str, pb.Node | None] = {}
         self.revision = Revision(service, view.nodes.get)
@@ -94,7 +99,9 @@ class PlanContext:
 
     def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
         """Returns the tasks of removed services that are still stopping and have one of the volumes."""
-        users = [task for volume in volumes for task in self.view.tasks.find("volume", volume)]
+        users = [
+            self.clock.task(task) for volume in volumes for task in self.view.tasks.find("volume", volume)
+        ]
         return [t for t in users if is_occupying(t) and self.view.services.get(t.service_id) is None]
 
 
@@ -134,7 +141,9 @@ def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
 
     The best of each kind comes first.
     """
-    slot = SlotTasks(sorted(tasks, key=age_order) if len(tasks) > 1 else list(tasks))
+    slot = SlotTasks(list(map(s.clock.task, tasks)))
+    if len(tasks) > 1:
+        slot.tasks.sort(key=age_order)
     for task in slot.tasks:
         if is_desired_up(task):
             (slot.outdated if s.revision.is_outdated(task) else slot.current).append(task)
@@ -144,7 +153,9 @@ def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
     return slot
 
 
-def _rank(s: PlanContext, task: pb.Task) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, str]]:
+def _rank(
+    s: PlanContext, task: pb.Task
+) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, int, str]]:
     is_running = task.status.state == pb.TASK_STATE_RUNNING
     return (
         s.is_healthy(task),

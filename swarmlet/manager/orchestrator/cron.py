@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import begin_run, next_run, note_skipped
+from swarmlet.api.jobs import begin_run, has_fixed_times, next_run, note_skipped
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import CLOCK_SLACK, time_of, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
@@ -19,6 +19,8 @@ from swarmlet.store.store import Transaction
 LATE_MAX = timedelta(minutes=1)
 """A run that begins late by up to this does not count as missed: leaders change, and managers are busy."""
 RUNS_AT_ONCE_MAX = 100
+STEP_BACK_MAX = timedelta(days=1)
+"""After a longer step back, a schedule follows the new date at once."""
 
 
 def plan_schedule(s: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: ReconcilePlan) -> None:
@@ -28,14 +30,26 @@ def plan_schedule(s: PlanContext, schedule: pb.Schedule, *, is_running: bool, pl
         plan.edits.append(_set_next_run(s, next_run(schedule, s.now)))
         return
     due = time_of(status.next_run)
-    # No leader whose clock was right can have put off the next run further than this.
-    latest = next_run(schedule, s.now + CLOCK_SLACK)
+    latest = _latest_due(schedule, time_of(status.last_execution), s.now)
     if due > latest:
         plan.edits.append(_set_next_run(s, latest))
     elif due > s.now:
         plan.requeue_at(due)
     else:
         plan.edits.append(_begin_or_skip(s, schedule, due, is_running=is_running))
+
+
+def _latest_due(schedule: pb.Schedule, last_run: datetime, now: datetime) -> datetime:
+    """Returns when the next run is due at the latest. A later time was stored by a clock that was ahead.
+
+    Runs that have happened are not repeated when the clock shows their times again. But a job that runs
+    every few minutes or hours keeps its pace, and does not pause until the clock has caught up.
+    """
+    upcoming = next_run(schedule, now + CLOCK_SLACK)
+    if not upcoming <= last_run < now + STEP_BACK_MAX:
+        return upcoming
+    is_frequent = not has_fixed_times(schedule) and next_run(schedule, upcoming) <= last_run
+    return upcoming if is_frequent else next_run(schedule, last_run)
 
 
 @edit

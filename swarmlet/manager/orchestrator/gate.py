@@ -13,7 +13,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.tasks import task_model, unchanged_service
+from swarmlet.manager.orchestrator.tasks import task_model, time_of, unchanged_service
 from swarmlet.manager.reconcile import edit
 from swarmlet.rules.revision import (
     IN_PROGRESS,
@@ -138,7 +138,8 @@ def hold_at_canaries(tx: Transaction, s: PlanContext, canaries: int, slots: int,
     if (service := unchanged_service(tx, s.service)) is None:
         return
     with tx.edit(service) as changed:
-        changed.gate.held_at.FromDatetime(since)
+        if since != time_of(s.service.gate.held_at):
+            changed.gate.held_at.FromDatetime(since)
         changed.gate.keeps_canaries = False
         changed.update_status.state = pb.UPDATE_STATE_HELD
         changed.update_status.message = canary_hold_message(s, canaries, slots, since)

@@ -61,6 +61,7 @@ def _watch(s: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> None:
     if task is None:
         plan.edits.append(_fail(s, "its task is gone"))
         return
+    task = s.clock.task(task)
     status, limit_ns = task.status, s.service.spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS
     if task.HasField("running_since"):
         since, verb = task.running_since, "end"
@@ -101,7 +102,7 @@ def _is_down_past_grace(s: PlanContext, node_id: str, plan: ReconcilePlan) -> bo
     node = s.view.nodes.get(node_id)
     if node is None or node.status.state != pb.NODE_STATE_DOWN:
         return False
-    return _has_passed(s, time_of(node.updated_at), NO_NODE_MAX, plan)
+    return _has_passed(s, s.clock.time_of(node, node.updated_at), NO_NODE_MAX, plan)
 
 
 def _unknown(s: PlanContext, task: pb.Task) -> str:

@@ -23,6 +23,7 @@ from swarmlet.manager.orchestrator.tasks import shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
 from swarmlet.rules.rejections import Rejections, cause_of
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import ObjectChange
@@ -79,9 +80,10 @@ class Reaper:
         if node is None or not _is_lost(node):
             self._down_since.pop(node_id, None)
         else:
-            until = self._down_since.setdefault(node_id, now) + ORPHANED_AFTER
-            if now < until:
-                return ReconcilePlan(requeue=until)
+            steady = ClockSteps(view).steady(now)
+            until = self._down_since.setdefault(node_id, steady) + ORPHANED_AFTER
+            if steady < until:
+                return ReconcilePlan(requeue=now + (until - steady))
         tasks = view.tasks.find("node", node_id) if _is_lost(node) else []
         # A task that nothing has replaced waits for its node however long that takes.
         lost = (task for task in tasks if node is None or not task.may_return)

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.tasks import time_of
 from swarmlet.placement.overlap import HAS_DATA, Act, why_no_overlap
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import placement_of
 
@@ -18,10 +19,11 @@ STAND_IN_DELAY = timedelta(seconds=30)
 
 
 def absent_tasks(view: Tables, task: pb.Task) -> list[pb.Task]:
-    """The tasks of the same slot that may return."""
+    """The tasks of the same slot that may return, with their times by the present clock."""
     if not view.tasks.count("may_return", task.service_id):
         return []
-    return [other for other in view.tasks.find("slot", slot_key(task)) if other.may_return]
+    clock = ClockSteps(view)
+    return [clock.task(other) for other in view.tasks.find("slot", slot_key(task)) if other.may_return]
 
 
 def awaited_until(view: Tables, absent: pb.Task, node: pb.Node) -> datetime | None:
@@ -33,8 +35,9 @@ def awaited_until(view: Tables, absent: pb.Task, node: pb.Node) -> datetime | No
     # Sticky volumes have a wait of their own.
     if not reason or (reason == HAS_DATA and placement_of(view, absent).sticky_volumes):
         return None
-    lost_at = absent.node_lost_at if absent.HasField("node_lost_at") else node.status.down_since
-    return time_of(lost_at) + STAND_IN_DELAY
+    if absent.HasField("node_lost_at"):
+        return time_of(absent.node_lost_at) + STAND_IN_DELAY
+    return ClockSteps(view).time_of(node, node.status.down_since) + STAND_IN_DELAY
 
 
 def why_no_stand_in(view: Tables, task: pb.Task) -> str:

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
+from swarmlet.api.features import CLOCK_STEPS_LEVEL
 from swarmlet.api.taskcause import has_cause, set_cause
 from swarmlet.api.taskstate import MISPLACED, ended_at, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
@@ -24,6 +25,7 @@ from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.routes.router import availability_for
 from swarmlet.rules.stop_settings import take_stop_settings
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 
@@ -101,8 +103,8 @@ def time_of(stamp: Timestamp) -> datetime:
 def is_over(end: datetime, duration: timedelta, now: datetime) -> bool:
     """Whether a wait of `duration` that ends at `end` is over.
 
-    It also counts as over if more than `duration` is left: then `end` was set by a clock that has been set
-    back since, or by a leader whose clock was ahead.
+    It also counts as over if more than `duration` is left: then `end` is of a clock that was ahead, and
+    whose step no leader has seen, as across a reboot.
     """
     remaining = end - now
     return remaining <= timedelta(0) or remaining > duration + CLOCK_SLACK
@@ -152,9 +154,12 @@ def new_task(
     task.service_id, task.service_name = service.id, spec.name
     task.service_labels.MergeFrom(spec.labels)
     task.slot, task.node_id, task.restarts = slot, node_id, restarts
+    if tx.view.feature_level >= CLOCK_STEPS_LEVEL:
+        earlier = tx.view.tasks.find("slot", slot_key(task))
+        task.sequence = max((each.sequence for each in earlier), default=0) + 1
     if run is not None:
         task.job_iteration.index = run
-    has_to_wait = has_to_wait or stopped_until(service, now) is not None
+    has_to_wait = has_to_wait or stopped_until(ClockSteps(tx.view).service(service), now) is not None
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)
     _complete_image(task, service)
     if start_after is not None:
@@ -249,8 +254,10 @@ def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> b
 def unchanged_service(tx: Transaction, planned: pb.Service) -> pb.Service | None:
     """The service, unless its spec, gate or status has changed since it was planned."""
     current = tx.get(pb.Service, planned.id)
-    if current is None or current.spec != planned.spec or current.gate != planned.gate:
+    if current is None or current.spec != planned.spec or current.job_status != planned.job_status:
         return None
-    if current.update_status != planned.update_status or current.job_status != planned.job_status:
+    # Plans have the service's times by the present clock.
+    moved = ClockSteps(tx.view).service(current)
+    if moved.gate != planned.gate or moved.update_status != planned.update_status:
         return None
     return current

@@ -19,7 +19,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until
-from swarmlet.manager.orchestrator.tasks import is_over, time_of
+from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
@@ -34,6 +34,7 @@ from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
 from swarmlet.rules.rejections import Rejections
 from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted
@@ -97,7 +98,7 @@ class _Pass:
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
         """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
-        return self.waits_until(time_of(task.created_at) + duration, duration)
+        return self.waits_until(ClockSteps(self.view).time_of(task, task.created_at) + duration, duration)
 
     def waits_until(self, until: datetime, duration: timedelta) -> bool:
         if is_over(until, duration, self.now):

@@ -11,7 +11,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -54,6 +54,7 @@ from swarmlet.manager.forwarded_calls import CallsToLeader
 from swarmlet.manager.grpc import DispatcherService, ForwardedCallsService
 from swarmlet.manager.image_follower import CheckTag, ImageFollower
 from swarmlet.manager.image_replicator import ImageReplicator
+from swarmlet.manager.leader_clock import LeaderClock
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.losses import find_losses
 from swarmlet.manager.reconcile import ReconcileLoop
@@ -126,7 +127,8 @@ class Manager:
         self._rng = rng
         node_id = identity().node_id
         self.address = advertise_addr
-        self.store = Store(now=now, rng=rng)
+        self._clock = LeaderClock(now, lambda: self.raft.core.now())
+        self.store = Store(now=self._clock.now, rng=rng)
         self._files = RaftFiles(state.raft, keystore.keys.ring)
         self._transport = StreamTransport(Dialer(identity), rng=rng)
         self.raft = RaftNode(
@@ -145,7 +147,7 @@ class Manager:
         self.store.attach(self.raft)
         self.dispatcher = Dispatcher(
             self.store,
-            now=now,
+            now=self._clock.now,
             rng=rng,
             managers=self.manager_addresses,
             barrier=self.raft.barrier,
@@ -161,7 +163,7 @@ class Manager:
         self._calls = AgentRpc(self.dispatcher.sessions, rng=rng, bulk_transfer=self.raft.bulk_transfer)
         self._control = Control(
             self.store,
-            now=now,
+            now=self._clock.now,
             rng=rng,
             consensus=self.raft,
             log_source=self._broker,
@@ -450,6 +452,7 @@ class Manager:
     async def _follow_leadership(self) -> None:
         seen = term = 0
         leading: asyncio.Task[None] | None = None
+        has_followed = False
         try:
             while True:
                 # Another manager may have led in between: what was started in one term ends with it.
@@ -460,7 +463,11 @@ class Manager:
                 if self.raft.is_leader and leading is None:
                     term = self.raft.term
                     log.info("this manager leads", term=term)
-                    leading = asyncio.create_task(self._lead(), name="leading")
+                    leading = asyncio.create_task(
+                        self._lead(self._clock_offset(has_followed)), name="leading"
+                    )
+                if self.raft.leader is not None:
+                    has_followed = not self.raft.is_leader
                 seen = await self.raft.leadership(seen)
         finally:
             await cancel(leading)
@@ -468,12 +475,22 @@ class Manager:
     async def _sealed_state(self, passphrase: str) -> bytes:
         return await sealed_state(self.store, self.raft, self._now(), passphrase)
 
-    async def _lead(self) -> None:
+    def _clock_offset(self, has_followed: bool) -> timedelta:
+        """How far this clock is ahead of the former leader's; only known if that one was followed."""
+        own = self.store.view.nodes.get(self.raft.node_id) if has_followed else None
+        return timedelta(seconds=own.status.clock_offset_seconds if own is not None else 0)
+
+    def _plan_again(self) -> None:
+        for loop in self.controllers:
+            loop.overflow()
+
+    async def _lead(self, clock_offset: timedelta) -> None:
         store, now = self.store, self._now
         self.controllers = [
-            ReconcileLoop(store, each, now=now) for each in all_controllers(self.dispatcher.usage)
+            ReconcileLoop(store, each, now=self._clock.now) for each in all_controllers(self.dispatcher.usage)
         ]
         jobs: dict[str, Job] = {
+            "clock": self._clock.run,
             "dispatcher": self.dispatcher.run,
             "managers": self._membership_reconciler.run,
             "session-balancer": lambda: balance_sessions(self._movable_sessions, self._rng),
@@ -492,7 +509,8 @@ class Manager:
             "one-off-tasks": self._control.runs.remove_abandoned,
         }
         try:
-            await supervise(jobs | {f"controller:{loop.name}": loop.run for loop in self.controllers})
+            with self._clock.leading(store, ahead=clock_offset, on_step=self._plan_again):
+                await supervise(jobs | {f"controller:{loop.name}": loop.run for loop in self.controllers})
         finally:
             self.controllers = ()
 

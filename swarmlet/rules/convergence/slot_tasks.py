@@ -22,14 +22,15 @@ def slot_of(task: pb.Task) -> Key:
     return (task.slot, "" if task.slot else task.node_id)
 
 
-def age_order(task: pb.Task) -> tuple[int, int, int, int, str]:
+def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
     """Sorts the tasks of a slot from the oldest to the newest.
 
-    By revision and a job's run first: those are counted, while a clock may be set back
+    By revision, a job's run and the sequence first: those are counted, while a clock may be set back
     or differ from the clock of the leader before.
     """
     created = task.created_at
-    return (task.spec_version.index, task.job_iteration.index, created.seconds, created.nanos, task.id)
+    counted = (task.spec_version.index, task.job_iteration.index, task.sequence)
+    return (*counted, created.seconds, created.nanos, task.id)
 
 
 def counting_task(tasks: Sequence[pb.Task]) -> pb.Task:

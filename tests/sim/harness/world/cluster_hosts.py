@@ -29,6 +29,7 @@ from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
+from swarmlet.manager.leader_clock import LeaderClock
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.losses import find_losses
 from swarmlet.manager.reports import ReportCollector
@@ -175,8 +176,8 @@ class Daemon:
 class WatchedStore(Store):
     """Tells the world of every entry that it applies."""
 
-    def __init__(self, ground: Ground, host: Host, rng: random.Random) -> None:
-        super().__init__(now=host.now, rng=rng)
+    def __init__(self, ground: Ground, host: Host, now: Callable[[], datetime], rng: random.Random) -> None:
+        super().__init__(now=now, rng=rng)
         self._ground = ground
         self._host = host
 
@@ -197,7 +198,8 @@ class SimManager(Manager):
         self._now = host.now
         self._authority = ground.authority.outside()
         self._check_tag = ground.registry.check_tag
-        self.store = WatchedStore(ground, host, rng)
+        self._clock = LeaderClock(host.now, lambda: self.raft.core.now())
+        self.store = WatchedStore(ground, host, self._clock.now, rng)
         self.links = RaftLinks(ground.network, process, self._peer_links)
         self.raft = RaftNode(
             node_id=host.name,
@@ -213,7 +215,7 @@ class SimManager(Manager):
         self.store.attach(self.raft)
         self.dispatcher = Dispatcher(
             self.store,
-            now=host.now,
+            now=self._clock.now,
             rng=rng,
             managers=self.manager_addresses,
             barrier=self.raft.barrier,
@@ -239,7 +241,7 @@ class SimManager(Manager):
         self._calls = AgentRpc(self.dispatcher.sessions, rng=rng, bulk_transfer=self.raft.bulk_transfer)
         self._control = Control(
             self.store,
-            now=host.now,
+            now=self._clock.now,
             rng=rng,
             consensus=self.raft,
             log_source=self._broker,

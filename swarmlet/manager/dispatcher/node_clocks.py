@@ -1,0 +1,78 @@
+"""Compares the nodes' clocks with the leader's, and stores the differences for the list of problems.
+
+An agent says what its clock shows in its hello, and again after it was set. In between, the leader lets that
+time go on by its own monotonic clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from swarmlet.api import pb
+from swarmlet.api.errors import SwarmletError
+from swarmlet.store.store import Store, Transaction
+
+OFFSET_SECONDS_MIN = 60
+"""Less harms nothing, and may be the time that a message took."""
+CHANGE_SECONDS_MIN = 10
+OFFSET_SECONDS_MAX = 2**40
+SETTLE_SECONDS = 3.0
+"""The clocks of several nodes are often set together, and each says so with its next heartbeat."""
+
+
+class NodeClocks:
+    def __init__(self, store: Store, *, now: Callable[[], datetime]) -> None:
+        self._store = store
+        self._now = now
+        self._zeros: dict[str, float] = {}
+        """By node: what its clock shows at the event loop's time 0, in seconds since 1970."""
+        self._wake = asyncio.Event()
+
+    def note(self, node_id: str, shown: Timestamp) -> None:
+        """Records what a node's clock shows now."""
+        self._zeros[node_id] = shown.seconds - asyncio.get_running_loop().time()
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Works until cancelled. If the leader's clock is set, its own agent says so."""
+        try:
+            while True:
+                await self._wake.wait()
+                # Asking makes the leader's clock notice a step, and take it in the meantime.
+                self._now()
+                await asyncio.sleep(SETTLE_SECONDS)
+                self._wake.clear()
+                with suppress(SwarmletError):
+                    await self._store.batch(partial(_store_offset, *each) for each in self._changes())
+                if self._changes():
+                    self._wake.set()
+        finally:
+            self._zeros.clear()
+
+    def _changes(self) -> list[tuple[str, int]]:
+        """Returns the nodes whose stored offset is out of date, each with the present one."""
+        own_zero = self._now().timestamp() - asyncio.get_running_loop().time()
+        changes = []
+        for node_id, zero in list(self._zeros.items()):
+            node = self._store.view.nodes.get(node_id)
+            if node is None:
+                del self._zeros[node_id]
+                continue
+            stored = node.status.clock_offset_seconds
+            offset = max(-OFFSET_SECONDS_MAX, min(round(zero - own_zero), OFFSET_SECONDS_MAX))
+            # By the stored one, so that a clock near the limit does not come and go.
+            if abs(offset - stored) >= (CHANGE_SECONDS_MIN if stored else OFFSET_SECONDS_MIN):
+                changes.append((node_id, offset if abs(offset) >= OFFSET_SECONDS_MIN else 0))
+        return changes
+
+
+def _store_offset(node_id: str, offset_seconds: int, transaction: Transaction) -> None:
+    if (node := transaction.get(pb.Node, node_id)) is not None:
+        with transaction.edit(node) as changed:
+            changed.status.clock_offset_seconds = offset_seconds
