@@ -95,8 +95,11 @@ def _submodules(folder: Path) -> list[Path]:
 
 def parse_index(data: bytes) -> dict[str, tuple[str, str]]:
     """Returns the mode and the id of each entry in another computer's index file. Raises GitFailed."""
+    # The file ends with a checksum by its repository's hash, which need not be this computer's default.
+    object_format = "sha256" if hashlib.sha256(data[:-32]).digest() == data[-32:] else "sha1"
     with tempfile.TemporaryDirectory() as name:
-        _git(Path(name), "init", "--quiet")
+        # Not --object-format, which git before 2.28 does not know.
+        _git(Path(name), "init", "--quiet", GIT_DEFAULT_HASH=object_format)
         Path(name, ".git/index").write_bytes(data)
         lines = [line.partition("\t") for line in _git(Path(name), "ls-files", "-z", "--stage")]
     return {path: (details.split()[0], details.split()[1]) for details, _, path in lines}
@@ -196,10 +199,10 @@ def _word(folder: Path, *arguments: str) -> str:
     return "".join(_git(folder, *arguments)).strip()
 
 
-def _git(folder: Path, *arguments: str, stdin: bytes = b"") -> list[str]:
-    """Returns the words of the output. Raises GitFailed."""
+def _git(folder: Path, *arguments: str, stdin: bytes = b"", **more: str) -> list[str]:
+    """Returns the words of the output. `more` are variables for git. Raises GitFailed."""
     variables = {name: value for name, value in os.environ.items() if name not in _DROPPED_VARIABLES}
-    variables["GIT_DISCOVERY_ACROSS_FILESYSTEM"] = "1"
+    variables.update(more, GIT_DISCOVERY_ACROSS_FILESYSTEM="1")
     command = ["git", "-C", str(folder), *arguments]
     try:
         done = subprocess.run(command, input=stdin, capture_output=True, env=variables, check=False)
