@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable, UnknownOutcome
 from swarmlet.api.wire import ELECTION_TICKS_MAX, TICK_NS
+from swarmlet.rules.clocks import SET_CLOCK_ADVICE, describe_refusal
 
 if TYPE_CHECKING:
     from swarmlet.raft.consensus import Consensus
@@ -23,6 +24,8 @@ STALLED_SECONDS = 5.0
 """Managers that reach each other elect a leader much sooner, if they can."""
 SLOW_DISK_SECONDS = 30.0
 """For how long a slow sync is named as a cause."""
+CLOCKS_APART_SECONDS = 3600
+"""Certificates are dated back by at least this much, so a smaller difference makes none invalid."""
 
 NO_LEADER = (
     "The swarm does not have a leader. It's possible that too few managers are online. "
@@ -95,6 +98,8 @@ def no_leader(
     members = consensus.members
     lost = consensus.unreachable()
     is_majority_lost = len(members) - len(lost) < _quorum(members)
+    if clocks := _leader_with_other_clock(consensus, view):
+        return UnknownOutcome(f"{OUTCOME_UNKNOWN} {clocks}") if is_uncertain else Unavailable(clocks)
     if is_uncertain and not is_majority_lost:
         cause = _slow_disks(consensus, view)
         return UnknownOutcome(f"{OUTCOME_UNKNOWN} Likely cause: {cause}" if cause else OUTCOME_UNKNOWN)
@@ -104,12 +109,50 @@ def no_leader(
     elif not is_majority_lost and (why := _why_none_is_elected(consensus, view)):
         text = f"{text} {_missing(members, lost, view)}; {why}" if lost else f"{text} All answer; {why}"
     elif lost:
-        text = f"{text} {_missing(members, lost, view)}; {_remedy(members, lost)}"
+        remedy = _remedy(members, lost)
+        if is_majority_lost and would_have_majority(consensus):
+            remedy = _refusals(consensus, view)
+        text = f"{text} {_missing(members, lost, view)}; {remedy}"
     if is_told_elsewhere:
         text = text.replace(_HERE, f"on manager {view.hostname(consensus.node_id)}")
     if not is_majority_lost:
         return Unavailable(text)
     return QuorumLostMeanwhile(text) if is_uncertain else QuorumLost(text)
+
+
+def would_have_majority(consensus: Consensus) -> bool:
+    """Whether managers that answer, but do not connect, would complete a majority.
+
+    A new cluster would then split the swarm: the others may well have a leader.
+    """
+    refusing = {refusal.node_id for refusal in consensus.conditions().refusals}
+    silent = consensus.unreachable().keys() - refusing
+    return bool(refusing) and len(consensus.members) - len(silent) >= _quorum(consensus.members)
+
+
+def _refusals(consensus: Consensus, view: Tables) -> str:
+    own = view.hostname(consensus.node_id)
+    listed = sorted(
+        f"{view.hostname(each.node_id)} {describe_refusal(each.cause, each.clock_seconds, own)}"
+        for each in consensus.conditions().refusals
+    )
+    return (
+        f"{'; '.join(listed)}. {SET_CLOCK_ADVICE} The managers then find each other by themselves. "
+        "Do not force a new cluster: that would split the swarm"
+    )
+
+
+def _leader_with_other_clock(consensus: Consensus, view: Tables) -> str:
+    """Explains calls that fail while Raft's older connections last; empty unless the clocks are far apart."""
+    own, leader = view.nodes.get(consensus.node_id), consensus.leader
+    if own is None or leader is None or abs(own.status.clock_offset_seconds) < CLOCKS_APART_SECONDS:
+        return ""
+    return (
+        f"The swarm's leader, {view.hostname(leader.node_id)}, does not answer the calls of manager "
+        f"{view.hostname(own.id)}, whose clock is {describe_offset(own.status.clock_offset_seconds)} the "
+        f"leader's, so that a certificate may not be valid by one of them. {SET_CLOCK_ADVICE} Until then, "
+        "run commands on the leader"
+    )
 
 
 def _broken_link(consensus: Consensus, view: Tables) -> str:
@@ -200,6 +243,12 @@ def election_timeout_advice(configured_seconds: float) -> str:
         return ""
     seconds = min(max(2 * configured_seconds, 5.0), longest_seconds)
     return f', or run "swarmlet swarm update --election-timeout {seconds:g}s"'
+
+
+def describe_offset(seconds: int) -> str:
+    """Returns a clock's difference to another in words, such as "5 min behind"."""
+    # The measurement may be a second short of a round number, which `span` would round down.
+    return f"{span(abs(seconds) + 2)} {'ahead of' if seconds > 0 else 'behind'}"
 
 
 def span(seconds: float) -> str:

@@ -21,6 +21,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.constraints import parse_constraints
+from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
@@ -149,7 +150,7 @@ def _newest_tasks(view: Tables) -> Iterator[pb.Task]:
     for slot in view.tasks.index_keys("slot"):
         placed = [t for t in view.tasks.find("slot", slot) if view.nodes.get(t.node_id) and not t.one_off]
         if placed:
-            yield max(placed, key=lambda task: task.created_at.ToNanoseconds())
+            yield max(placed, key=age_order)
 
 
 def _needs_data(view: Tables, task: pb.Task, key: VolumeKey) -> bool:

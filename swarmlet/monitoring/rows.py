@@ -56,6 +56,9 @@ def node_row(node: pb.Node) -> Row:
         ],
         "downCause": word_of(pb.DownCause, down_cause(node)),
         "isSilent": is_silent(node),
+        "clockOffset": node.status.clock_offset_seconds,
+        "certificateStarts": described.certificate_starts_at.seconds,
+        "certificateExpires": described.certificate_expires_at.seconds,
         "since": seconds(node.status.silent_since) or seconds(node.updated_at),
         "gaps": [
             {"ended": seconds(gap.ended_at), "seconds": gap.duration_ns / 1e9} for gap in node.status.gaps

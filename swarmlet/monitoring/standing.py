@@ -12,6 +12,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.control.interface import CallOptions
 from swarmlet.monitoring.problems.consensus import conditions_row
 from swarmlet.monitoring.rows import Row
+from swarmlet.rules.clocks import describe_refusal
 
 if TYPE_CHECKING:
     from swarmlet.control.frontend import Node
@@ -42,6 +43,10 @@ async def standing_of(node: Node, before: Row) -> Row:
         "self": info.node_id,
         "answers": node.hostname,
         "version": info.version,
+        "refusals": {
+            each.node_id: describe_refusal(each.cause, each.clock_seconds, node.hostname)
+            for each in info.raft_conditions.refusals
+        },
         **conditions_row(info.raft_conditions),
     }
 

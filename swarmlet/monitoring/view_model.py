@@ -16,6 +16,7 @@ from swarmlet.api.networks import VXLAN_PORT
 from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
 from swarmlet.monitoring.problems.broken_paths import path_problems
+from swarmlet.monitoring.problems.clocks import clock_problems, with_dates
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
 from swarmlet.monitoring.problems.consensus import consensus_problems
 from swarmlet.monitoring.problems.detection import Health, Problem
@@ -231,7 +232,7 @@ class ViewModel:
         tasks = self._rows["task"].values() if lost else ()
         running = Counter(task.get("node") for task in tasks if task["state"] == "running")
         of_nodes = [problems.node_problem(node, running[node["id"]], now) for node in lost]
-        down = [found for found in of_nodes if found is not None]
+        down = [with_dates(found, nodes[found.id], self.standing, now) for found in of_nodes if found]
         names = {node["id"]: node["name"] for node in nodes.values()}
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)
@@ -242,6 +243,7 @@ class ViewModel:
                 *manager_problems(self.standing, names),
                 *consensus_problems(self.standing, names),
                 *down,
+                *clock_problems(nodes.values(), self.standing, now),
                 *path_problems(nodes, self._vxlan_port, self.standing["managers"]),
                 *filter(None, [gap_problem(nodes.values(), now, self._heartbeat_seconds)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),

@@ -38,11 +38,12 @@ def containers_left_warning(node_id: str, reason: str) -> str:
     )
 
 
-def no_response(managers: Sequence[str], seconds: float) -> str:
+def no_response(managers: Sequence[str], seconds: float, now: datetime) -> str:
     """The warning on a worker that has not reached the leader for `seconds`."""
     return (
         f"This node has not reached the leader of its swarm for {span(seconds)} "
         f"(managers tried: {', '.join(managers)}). Its tasks keep running, and it reconnects by "
         'itself. "swarmlet node ls" on a manager tells whether a majority of the managers is lost, '
-        "and how to recover."
+        f"and how to recover. If they are well, check the network, and this machine's clock, which shows "
+        f"{now:%Y-%m-%d %H:%M %Z}."
     )

@@ -21,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_to_run
 from swarmlet.node.swarm import SwarmNode
+from swarmlet.rules.convergence.slot_tasks import age_order
 
 if TYPE_CHECKING:
     from swarmlet.node.manager.manager import Manager
@@ -130,7 +131,7 @@ def _replacements_start(view: Tables, node_id: str) -> bool:
         later = [
             task
             for task in view.tasks.find("slot", (old.service_id, old.slot, ""))
-            if task.created_at.ToNanoseconds() > old.created_at.ToNanoseconds()
+            if age_order(task) > age_order(old)
         ]
         # With more than one, the first has failed: a service that keeps failing must not hold up the host.
         if len(later) == 1 and _is_starting(later[0]):

@@ -318,7 +318,7 @@ class SwarmNode:
         seconds = self._cut_off_seconds
         if seconds < CERTAIN_SECONDS:
             return ""
-        return self._certificate_error() or no_response(self.membership.managers, seconds)
+        return self._certificate_error() or no_response(self.membership.managers, seconds, self._now())
 
     def _certificate_error(self) -> str:
         """Returns `certificate_remedy` if this node's certificate is not valid; empty otherwise.

@@ -219,6 +219,7 @@ class RaftNode:
         leader, followers = self._contact.leader_of_others(self.core.now())
         if leader != self.node_id:
             report.unreachable_leader_id, report.follower_ids[:] = leader, followers
+        report.refusals.extend(self._contact.refusals(self.core.members))
         return report
 
     @contextmanager
@@ -336,6 +337,9 @@ class RaftNode:
     def on_connected(self, peer: str) -> None:
         self._contact.connected(peer, self.core.now())
         self._on_core(lambda: self.core.peer_connected(peer))
+
+    def on_attempt(self, peer: str, refusal: pb.PeerRefusal | None) -> None:
+        self._contact.record_refusal(peer, refusal)
 
     def on_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         self._contact.disconnected(peer, self.core.now())

@@ -28,5 +28,8 @@ class PeerEvents(Protocol):
 
     def on_connected(self, peer: str) -> None: ...
 
+    def on_attempt(self, peer: str, refusal: pb.PeerRefusal | None) -> None:
+        """An attempt to connect has an outcome. `refusal`: the peer has answered, but it has failed."""
+
     def on_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         """`timed_out`: the connection was given up because nothing got through, not closed by the peer."""

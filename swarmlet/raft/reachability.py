@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from swarmlet.api import pb
+
 
 class Reachability:
     """Times are seconds on one monotonic clock, the caller's."""
@@ -24,6 +26,7 @@ class Reachability:
         self._leaderless_since: float | None = None
         self._leaders: dict[str, tuple[str, float]] = {}
         """By peer: the leader that it named last, and when."""
+        self._refusals: dict[str, pb.PeerRefusal] = {}
 
     def record_contact(self, peer: str, now: float) -> None:
         self._heard_at[peer] = now
@@ -47,6 +50,15 @@ class Reachability:
         if newest is None:
             return "", []
         return named[newest], sorted(peer for peer in named if named[peer] == named[newest])
+
+    def record_refusal(self, peer: str, refusal: pb.PeerRefusal | None) -> None:
+        """Records how the last attempt to connect has ended; None: with a connection, or no answer."""
+        self._refusals.pop(peer, None)
+        if refusal is not None:
+            self._refusals[peer] = refusal
+
+    def refusals(self, peers: Iterable[str]) -> list[pb.PeerRefusal]:
+        return [self._refusals[peer] for peer in sorted(peers) if peer in self._refusals]
 
     def connected(self, peer: str, now: float) -> None:
         self._connected.add(peer)

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+import ssl
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -35,6 +37,8 @@ RECONNECT_SECONDS_MAX = 0.5
 CONNECT_TIMEOUT_SECONDS = 5.0
 """For three round trips, on a link that may be slow or lose packets."""
 LET_IN = b"\x01"
+_DATE_CAUSES = {9: pb.REFUSAL_CAUSE_NOT_YET_VALID, 10: pb.REFUSAL_CAUSE_EXPIRED}
+"""By OpenSSL's code. It looks at the dates last, so the certificate is the peer's own."""
 
 Connect = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[object]]
 """(node id, address, protocol): connects to that node and to no other. Raises OSError or SwarmletError."""
@@ -133,9 +137,7 @@ class _Link:
         """Opens one connection and waits for its end. Returns whether the peer had accepted this manager."""
         call = _Call()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                await self.connect(self.peer, self.address, lambda: call)
-                await call.settled.wait()
+            await self._attempt(call)
             if not call.is_let_in:
                 log.debug("cannot reach a peer", peer=self.peer, address=self.address, error="refused")
                 return False
@@ -149,6 +151,24 @@ class _Link:
             return True
         finally:
             call.abort()
+
+    async def _attempt(self, call: _Call) -> None:
+        """Returns once the peer has let this manager in, or closed the connection. Raises as `connect`."""
+        cause = None
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+                await self.connect(self.peer, self.address, lambda: call)
+                await call.settled.wait()
+            if not call.is_let_in and not call.has_timed_out:
+                cause = pb.REFUSAL_CAUSE_BY_PEER
+        except ssl.SSLCertVerificationError as error:
+            cause = _DATE_CAUSES.get(error.verify_code)
+            raise
+        finally:
+            refusal = None
+            if cause is not None:
+                refusal = pb.PeerRefusal(node_id=self.peer, cause=cause, clock_seconds=int(time.time()))
+            self.events.on_attempt(self.peer, refusal)
 
 
 class _Call(Connection):

@@ -72,7 +72,8 @@ class ClockSteps:
         A clock that was set back shows some times twice. The owner's last change usually tells which is
         meant, since none of its times is later. Otherwise the second counts, which ends no wait early.
         """
-        if not self._newest_first:
+        # The tasks that a trial of the scheduler makes were never stored, and have the present time.
+        if not self._newest_first or not owner.HasField("updated_at"):
             return 0
         at_ns = stamp.ToNanoseconds()
         latest_ns = owner.updated_at.ToNanoseconds()

@@ -154,9 +154,7 @@ def new_task(
     task.service_id, task.service_name = service.id, spec.name
     task.service_labels.MergeFrom(spec.labels)
     task.slot, task.node_id, task.restarts = slot, node_id, restarts
-    if tx.view.feature_level >= CLOCK_STEPS_LEVEL:
-        earlier = tx.view.tasks.find("slot", slot_key(task))
-        task.sequence = max((each.sequence for each in earlier), default=0) + 1
+    task.sequence = next_sequence(tx.view, task)
     if run is not None:
         task.job_iteration.index = run
     has_to_wait = has_to_wait or stopped_until(ClockSteps(tx.view).service(service), now) is not None
@@ -172,6 +170,13 @@ def new_task(
     task.status.message = "created"
     task.status.timestamp.FromDatetime(now)
     return task
+
+
+def next_sequence(view: Tables, task: pb.Task) -> int:
+    """Returns the `sequence` of a new task; 0 while a leader may follow that does not count."""
+    if view.feature_level < CLOCK_STEPS_LEVEL:
+        return 0
+    return max((each.sequence for each in view.tasks.find("slot", slot_key(task))), default=0) + 1
 
 
 def _complete_image(task: pb.Task, service: pb.Service) -> None:

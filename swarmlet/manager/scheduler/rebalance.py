@@ -24,6 +24,7 @@ from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.revision import is_held_back, is_unseen
+from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.watch import ObjectChange
@@ -84,8 +85,12 @@ class _Pass:
         self._node_set = node_set
         self._plan = plan
         self._now = now
+        self._clock = ClockSteps(view)
         arriving = filter(is_arriving, view.tasks.find("moving", True))
-        self._arriving = [task for task in arriving if now - time_of(task.created_at) <= MOVE_TIME_MAX]
+        self._arriving = [task for task in arriving if self._age_of(task) <= MOVE_TIME_MAX]
+
+    def _age_of(self, task: pb.Task) -> timedelta:
+        return self._now - self._clock.time_of(task, task.created_at)
 
     def run(self, services: Sequence[pb.Service]) -> Iterator[Edit | None]:
         """Begins the next move, or ends the requests once there is none."""
@@ -161,7 +166,7 @@ class _Pass:
     def _failed_successor(self, replicas: Replicas) -> pb.Task | None:
         """Returns a task that has not come to run in the place of the one that it was to move."""
         for task in replicas.successors:
-            age = self._now - time_of(task.created_at)
+            age = self._age_of(task)
             if is_arriving(task) and age > MOVE_TIME_MAX:
                 return task
             # Without a request, the next attempt comes after a while.
@@ -192,7 +197,9 @@ class _Pass:
         """Whether a move of the service may begin now."""
         if replicas.is_moving or is_unseen(replicas.service) or self._beyond_budget(replicas.service):
             return False
-        arrivals = (time_of(task.running_since) for task in replicas.tasks if task.moves_from)
+        arrivals = (
+            self._clock.time_of(task, task.running_since) for task in replicas.tasks if task.moves_from
+        )
         return all(is_over(at + PAUSE, PAUSE, self._now) for at in arrivals)
 
 

@@ -16,6 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired, is_occupying, is_terminal
+from swarmlet.manager.orchestrator.tasks import next_sequence
 from swarmlet.manager.reconcile import PLANNING_SECONDS_MAX, Controller, Key
 from swarmlet.manager.scheduler.scheduler import KEY, Scheduler
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY
@@ -154,6 +155,7 @@ class Trial:
         """Returns a task as the allocator hands it to the scheduler, but without addresses."""
         task = model_task(service, slot, self.view.networks.get)
         task.id = next(self._ids)
+        task.sequence = next_sequence(self.view, task)
         # Old enough to claim at once: a trial does not wait for the nodes' next reports.
         task.created_at.FromDatetime(self._now - INVENTORY_DELAY)
         return task

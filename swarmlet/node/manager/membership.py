@@ -14,6 +14,7 @@ from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Un
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
 from swarmlet.control.grpc import RESPONSE_TRAILER, reporting_errors
+from swarmlet.control.quorum_errors import would_have_majority
 from swarmlet.manager.grpc import host_of
 from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority
 from swarmlet.raft.node import RaftNode
@@ -136,11 +137,11 @@ async def leave_group(addresses: Sequence[str], raft: RaftNode, channels: Channe
 
 def left_behind_warning(raft: RaftNode, reason: str) -> str:
     """The warning after a manager has left while the others still count it as a member."""
+    force = ' or run "swarmlet swarm init --force-new-cluster" on one of them'
     return (
         f"this manager left without giving up its vote ({reason}): the others still count it as one of "
         f"{len(raft.members)}, permanently unreachable. If they have a leader, demote and remove this node "
-        'there; otherwise bring managers back or run "swarmlet swarm init '
-        '--force-new-cluster" on one of them'
+        f"there; otherwise bring managers back{'' if would_have_majority(raft) else force}"
     )
 
 

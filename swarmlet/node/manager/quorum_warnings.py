@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from swarmlet.control.quorum_errors import would_have_majority
 from swarmlet.raft.consensus import Consensus
 from swarmlet.raft.membership import fault_tolerance_warning, keeps_majority
 
@@ -46,6 +47,8 @@ def manager_leave_warning(raft: Consensus, hostname_of: Callable[[str], str]) ->
     )
     if raft.leader is not None:
         cure = f'demote what is lost with "swarmlet node demote {" ".join(missing)}"'
+    elif would_have_majority(raft):
+        cure = 'see with "swarmlet status" why those that answer do not connect'
     else:
         cure = 'run "swarmlet swarm init --force-new-cluster" on the manager that is to stay'
     return (

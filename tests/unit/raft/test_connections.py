@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from types import SimpleNamespace
 
 import pytest
@@ -75,6 +76,9 @@ class Caller:
     def on_connected(self, peer):
         self.seen.append(("connected", peer))
 
+    def on_attempt(self, peer, refusal):
+        self.refusal = refusal
+
     def on_disconnected(self, peer, *, timed_out):
         self.seen.append(("timed out" if timed_out else "disconnected", peer))
 
@@ -106,6 +110,30 @@ def test_calls_are_repeated_ever_more_slowly_until_one_is_let_in(answers, jitter
 
     assert caller.times == times
     assert any(line["log_level"] == "error" for line in logs) == isinstance(answers[0], ValueError)
+
+
+def not_verified(code):
+    error = ssl.SSLCertVerificationError()
+    error.verify_code = code
+    return error
+
+
+@pytest.mark.parametrize(
+    ("answers", "cause"),
+    [
+        ([not_verified(9)], pb.REFUSAL_CAUSE_NOT_YET_VALID),
+        ([not_verified(10)], pb.REFUSAL_CAUSE_EXPIRED),
+        ([[None]], pb.REFUSAL_CAUSE_BY_PEER),
+        ([not_verified(20)], None),
+        ([not_verified(10), OSError("refused")], None),
+        ([not_verified(10), [b"\x01"]], None),
+    ],
+    ids=["not yet valid", "expired", "not let in", "another swarm's", "gone since", "let in since"],
+)
+def test_the_node_is_told_of_a_peer_that_answers_in_vain(answers, cause):
+    caller = run_virtually(lambda: Caller(*answers).call(1.0))
+
+    assert (caller.refusal and caller.refusal.cause) == cause
 
 
 @pytest.mark.parametrize(

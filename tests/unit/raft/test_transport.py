@@ -34,6 +34,9 @@ class Events:
     def on_connected(self, peer: str) -> None:
         self.seen.append(("connected", peer))
 
+    def on_attempt(self, peer: str, refusal: pb.PeerRefusal | None) -> None:
+        pass
+
     def on_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
         self.seen.append(("disconnected", peer))
 

@@ -26,6 +26,7 @@ from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import filters_of, stack_filter, warn
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.rules.convergence.slot_tasks import age_order
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
 _SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}
@@ -263,7 +264,7 @@ def ps(
     tasks = [t for t in client.find(pb.Task, *filters_of(filters), stack_filter(name)) if t.service_id in ids]
     if not everything:
         # A slot's last task is shown even if it has ended: that is the service's state.
-        by_age = sorted(tasks, key=lambda task: task.created_at.ToNanoseconds())
+        by_age = sorted(tasks, key=age_order)
         last = {(task.service_id, task.slot or task.node_id): task.id for task in by_age}.values()
         shown = {*last, *(task.id for task in tasks if task.desired_state <= pb.TASK_STATE_RUNNING)}
         tasks = [task for task in tasks if task.id in shown]

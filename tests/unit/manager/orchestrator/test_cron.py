@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from swarmlet.api import pb
+from swarmlet.api import jobs, pb
 from swarmlet.api.taskstate import has_completed
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.cron import plan_schedule
@@ -345,3 +345,39 @@ def test_up_to_a_hundred_runs_go_on_at_once_if_allowed(
 @pytest.mark.parametrize("due", ["", "03:05"])
 def test_a_job_that_has_changed_since_the_plan_is_not_written(due):
     assert planned("03:05", due, meanwhile=a_job(id="job")) == (None, None)
+
+
+@pytest.mark.parametrize(("cron", "second"), [("30 2 * * *", 0), ("0 30 2 * * *", 0), ("15 30 2 * * *", 15)])
+def test_a_fixed_time_comes_once_on_both_days_of_daylight_saving(cron: str, second: int) -> None:
+    schedule = pb.Schedule(cron=cron, time_zone="Europe/Berlin")
+
+    spring = jobs.next_run(schedule, datetime(2027, 3, 28, tzinfo=UTC))
+    autumn = jobs.next_run(schedule, datetime(2027, 10, 31, tzinfo=UTC))
+
+    assert spring == datetime(2027, 3, 28, 1, 0, tzinfo=UTC)
+    assert autumn == datetime(2027, 10, 31, 0, 30, second, tzinfo=UTC)
+    for minutes in (0, 45):
+        assert jobs.next_run(schedule, autumn + timedelta(minutes=minutes)).day == 1
+
+
+@pytest.mark.parametrize(
+    ("cron", "back", "due"),
+    [
+        ("5 3 * * *", timedelta(hours=9), timedelta(days=1)),
+        ("5 2,3 * * *", timedelta(hours=2), timedelta(hours=23)),
+        ("5 * * * *", timedelta(minutes=10), timedelta(hours=1)),
+        ("*/5 * * * *", timedelta(minutes=58), timedelta(minutes=-55)),
+        ("5 3 * * *", timedelta(days=30, hours=1), timedelta(days=-30)),
+    ],
+)
+def test_after_a_step_back_no_run_is_repeated_and_no_job_pauses(
+    cron: str, back: timedelta, due: timedelta
+) -> None:
+    ran = NOW.replace(minute=5, second=0)
+    with Cluster(a_node(), a_job(schedule=pb.Schedule(cron=cron), task_template=DONE)) as cluster:
+        cluster.run(60)
+
+        leave_without_leader(cluster, ran - back)
+        cluster.run(1)
+
+        assert cluster.service("job").job_status.next_run.ToDatetime(UTC) == ran + due

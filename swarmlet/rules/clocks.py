@@ -1,0 +1,26 @@
+"""How errors and problems speak of clocks, and of managers that fail on each other's certificates. Pure."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+from swarmlet.api import pb
+
+SET_CLOCK_ADVICE: Final = 'Compare the clocks with "timedatectl", and set the one that is wrong.'
+
+
+def moment(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def describe_refusal(cause: pb.RefusalCause.ValueType, clock_seconds: float, own: str) -> str:
+    """Returns what follows the name of a manager that answers the manager `own`, but does not connect."""
+    clock = f"the clock of {own} shows {moment(clock_seconds)}"
+    if cause == pb.REFUSAL_CAUSE_BY_PEER:
+        return (
+            f"answers, but refuses {own}: by its clock the certificate of {own} is not valid, or its log "
+            f"has another reason ({clock})"
+        )
+    state = "has expired" if cause == pb.REFUSAL_CAUSE_EXPIRED else "is not valid yet"
+    return f"answers, but its certificate {state} ({clock})"

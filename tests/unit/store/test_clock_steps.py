@@ -1,0 +1,68 @@
+"""Which steps of the clock lie between a stored time and now."""
+
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.store.clock_steps import ClockSteps
+from swarmlet.store.tables import Tables
+from tests.builders import NOW
+
+AHEAD_AND_BACK = [(10, 0, 600), (20, 700, -600)]
+"""The index, what the clock showed, and the step."""
+
+
+def at(seconds):
+    return NOW + timedelta(seconds=seconds)
+
+
+def steps_of(*steps):
+    view, cluster = Tables(), pb.Cluster(id="c")
+    for index, before, by in steps:
+        cluster.clock_steps.add(index=index, by_ns=by * 10**9).at.FromDatetime(at(before))
+    view.clusters.put(cluster)
+    return ClockSteps(view)
+
+
+def a_task(created, updated, index):
+    task = pb.Task(version=pb.Version(index=index))
+    task.created_at.FromDatetime(at(created))
+    task.updated_at.FromDatetime(at(updated))
+    return task
+
+
+@pytest.mark.parametrize(
+    ("steps", "task", "created"),
+    [
+        ([], (-5, -5, 5), -5),
+        ([(10, 0, 600)], (-5, 610, 15), 595),
+        ([(10, 0, 600)], (605, 610, 15), 605),
+        ([(10, 0, -600)], (-5, -5, 5), -605),
+        ([(10, 0, -600)], (-5, -590, 15), -605),
+        ([(10, 0, -600)], (-5, -5, 15), -5),
+        (AHEAD_AND_BACK, (-5, 110, 25), -5),
+        (AHEAD_AND_BACK, (650, 110, 25), 50),
+        (AHEAD_AND_BACK, (105, 110, 25), 105),
+    ],
+)
+def test_a_time_is_moved_by_the_steps_after_it(steps, task, created):
+    assert steps_of(*steps).task(a_task(*task)).created_at.seconds == at(created).timestamp()
+
+
+def test_a_task_of_a_trial_is_not_moved():
+    task = a_task(595, 0, 1)
+    task.ClearField("updated_at")
+
+    assert steps_of((10, 0, 600)).task(task) is task
+
+
+def test_a_service_stays_stopped_for_as_long_as_its_backup_may_take():
+    service = pb.Service(version=pb.Version(index=5))
+    service.updated_at.FromDatetime(at(-5))
+    service.backup_status.started_at.FromDatetime(at(-5))
+    service.backup_status.stopped_until.FromDatetime(at(900))
+
+    moved = steps_of((10, 0, 600)).service(service)
+
+    assert moved.backup_status.stopped_until.seconds == at(1500).timestamp()
