@@ -95,11 +95,11 @@ def _submodules(folder: Path) -> list[Path]:
 
 def parse_index(data: bytes) -> dict[str, tuple[str, str]]:
     """Returns the mode and the id of each entry in another computer's index file. Raises GitFailed."""
-    # The file ends with a checksum by its repository's hash, which need not be this computer's default.
-    object_format = "sha256" if hashlib.sha256(data[:-32]).digest() == data[-32:] else "sha1"
+    # The file ends with a checksum by its repository's hash, or with as many zeros under `index.skipHash`.
+    is_sha256 = data[-32:] in (hashlib.sha256(data[:-32]).digest(), bytes(32))
     with tempfile.TemporaryDirectory() as name:
         # Not --object-format, which git before 2.28 does not know.
-        _git(Path(name), "init", "--quiet", GIT_DEFAULT_HASH=object_format)
+        _git(Path(name), "init", "--quiet", GIT_DEFAULT_HASH="sha256" if is_sha256 else "sha1")
         Path(name, ".git/index").write_bytes(data)
         lines = [line.partition("\t") for line in _git(Path(name), "ls-files", "-z", "--stage")]
     return {path: (details.split()[0], details.split()[1]) for details, _, path in lines}
