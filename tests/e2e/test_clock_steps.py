@@ -163,3 +163,21 @@ def test_a_leader_that_is_a_year_ahead_is_named_on_all_managers(hosts: Hosts) ->
     assert "does not have a leader" not in said
     hosts.set_clock(timedelta(0), leader)
     until_said(hosts.on(other), "All is well", "status")
+
+
+@pytest.mark.slow
+def test_five_and_six_fields_run_once_in_the_hour_that_autumn_repeats(hosts: Hosts) -> None:
+    on = hosts.form([ALONE], "--cert-expiry", "87600h")
+    year = datetime.now(UTC).year + 1
+    sunday = next(day for day in range(25, 32) if datetime(year, 10, day, tzinfo=UTC).weekday() == 6)
+    first = datetime(year, 10, sunday, 0, 30, tzinfo=UTC)
+    step_to(hosts, first - timedelta(minutes=5))
+    for name, cron in (("five", "30 2 * * *"), ("six", "0 30 2 * * *"), ("hourly", "30 * * * *")):
+        job = ("--mode", "replicated-job", "--cron", cron, "--cron-timezone", "Europe/Berlin")
+        create(on, name, *job, script=f"echo 1 >> {on.directory}/{name}")
+
+    for runs, due in enumerate((first, first + timedelta(hours=1)), 1):
+        step_to(hosts, due - timedelta(seconds=3))
+        on.until(lambda runs=runs: len(starts(on, "hourly")) == runs, "02:30 in Berlin")
+
+    assert [inspected(on, name)["JobStatus"]["JobIteration"]["Index"] for name in ("five", "six")] == [1, 1]
