@@ -224,7 +224,7 @@ def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
     """
     task = tx.get(pb.Task, planned.id)
     service = tx.get(pb.Service, planned.service_id)
-    if task is None or not task.may_return or service is None or service.version != s.service.version:
+    if task is None or not task.may_return or service is None or s.clock.service(service) != s.service:
         return
     if _judge(s, task, ReconcilePlan()) is not _Verdict.REINSTATE:
         return
