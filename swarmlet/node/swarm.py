@@ -146,7 +146,7 @@ class SwarmNode:
             tables=table_file(state, self.network.table_after_reboot),
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),
-            certificate_expiry=lambda: self.identity.not_after,
+            certificate_dates=lambda: (self.identity.not_before, self.identity.not_after),
             standalone_containers=self.network.guests,
             describe_network=self.network.describe,
             probe_paths=self.network.probe_paths,
@@ -325,7 +325,7 @@ class SwarmNode:
         seconds = self._cut_off_seconds
         if seconds < CERTAIN_SECONDS and not self._renewer.refusal:
             return ""
-        return self._certificate_error() or no_response(self.membership.managers, seconds)
+        return self._certificate_error() or no_response(self.membership.managers, seconds, self._now())
 
     def _certificate_error(self) -> str:
         """Returns `certificate_remedy` if this node's certificate is not valid; empty otherwise."""
