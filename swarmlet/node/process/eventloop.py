@@ -43,6 +43,12 @@ def _collect_periodically() -> None:
     asyncio.get_running_loop().call_later(_COLLECT_SECONDS, _collect_periodically)
 
 
+def _count_survivors() -> int:
+    # Within one call, so that no other thread runs while the list exists. A thread that is building a tuple
+    # gets a SystemError if the list refers to that.
+    return sum(map(len, map(gc.get_objects, [2])))
+
+
 @contextmanager
 def short_collections() -> Iterator[None]:
     """Runs the garbage collector over long-lived objects only every few hours.
@@ -69,7 +75,7 @@ def short_collections() -> Iterator[None]:
                 kept, enough = 0, 2
                 gc.unfreeze()
                 return
-        if len(gc.get_objects(generation=2)) > _SURVIVORS_MAX:
+        if _count_survivors() > _SURVIVORS_MAX:
             gc.freeze()
             kept, enough = kept or gc.get_freeze_count(), 1
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
+import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -60,3 +62,31 @@ def test_a_daemon_with_few_objects_collects_what_has_survived_a_collection(monke
         await asyncio.wait_for(collected.wait(), 10)
 
     eventloop.run(main())
+
+
+def test_counting_the_survivors_does_not_disturb_a_thread_that_builds_a_tuple() -> None:
+    """Python raises SystemError if it has to resize a tuple to which another thread has a reference."""
+    began, may_end = threading.Event(), threading.Event()
+
+    def items():
+        began.set()
+        may_end.wait()
+        yield 1
+
+    with short_collections(), ThreadPoolExecutor(1) as pool:
+        building = pool.submit(tuple, items())
+        began.wait()
+
+        def switch_threads(_frame, event, function) -> None:
+            if event == "c_return" and function is gc.get_objects:
+                may_end.set()
+                wait([building])
+
+        sys.setprofile(switch_threads)
+        try:
+            gc.collect(1)
+        finally:
+            sys.setprofile(None)
+            may_end.set()
+
+        assert building.result() == (1,)
