@@ -20,7 +20,7 @@ if [ ! -e /data/pg ]; then
   echo "create table rows (n int)" | {bin}/postgres --single -D /data/new postgres
   busybox mv /data/new /data/pg
 fi
-busybox rm -f /data/pg/postmaster.pid
+busybox rm -f /data/pg/postmaster.pid /data/.s.PGSQL.5432.lock
 exec {bin}/postgres -D /data/pg -h '*' -k /data -c shared_buffers=8MB
 """
 
