@@ -150,6 +150,7 @@ class Deployment(_message.Message):
     VARIABLES_FIELD_NUMBER: _builtins.int
     DEPENDENTS_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    LEFT_OUT_NEEDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same for all its services, and when the same files are deployed again."""
     stack: _builtins.str
@@ -157,7 +158,7 @@ class Deployment(_message.Message):
     key: _builtins.str
     """The service's name in the files; empty for an edit, which does not know the following fields."""
     must_complete: _builtins.bool
-    """Others wait for its completion. The only field that managers read: such a task must not run twice."""
+    """Others wait for its completion. Such a task must not run twice."""
     commit: _builtins.str
     """The commit that the project's checkout was at; empty without git."""
     is_partial: _builtins.bool
@@ -178,6 +179,10 @@ class Deployment(_message.Message):
     def dependents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the services that it restarts after this one."""
 
+    @_builtins.property
+    def left_out_needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The keys of further services that it depends on, and that `--no-deps` has left out."""
+
     def __init__(
         self,
         *,
@@ -192,10 +197,11 @@ class Deployment(_message.Message):
         variables: Global___DeployedVariables | None = ...,
         dependents: _abc.Iterable[_builtins.str] | None = ...,
         is_partial: _builtins.bool = ...,
+        left_out_needs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["variables", b"variables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "dependents", b"dependents", "id", b"id", "is_partial", b"is_partial", "is_project", b"is_project", "key", b"key", "left_out_needs", b"left_out_needs", "must_complete", b"must_complete", "needs", b"needs", "removed", b"removed", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
