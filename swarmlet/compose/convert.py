@@ -44,6 +44,8 @@ class Stack:
     """By the name in the file, in the order of creation."""
     needs: Mapping[str, Sequence[str]]
     """For each service, those that must be healthy or complete before it is created or changed."""
+    left_out_needs: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
+    """Further ones, which a deployment of only some services does not wait for."""
     completing: Set[str] = frozenset()
     """Services that others need to be complete: jobs, and services that run once."""
     builds: Mapping[str, dict[str, Any]] = field(default_factory=dict)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from swarmlet.manager.allocator.allocator import Allocator
 from swarmlet.manager.backups.schedule import BackupSchedules
 from swarmlet.manager.features import feature_level
+from swarmlet.manager.orchestrator.absences import Absences
 from swarmlet.manager.orchestrator.autoscale import Autoscaler
+from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
 from swarmlet.manager.orchestrator.jobs import JOBS
 from swarmlet.manager.orchestrator.reaper import Reaper
 from swarmlet.manager.orchestrator.services import GLOBAL, REPLICATED
@@ -21,12 +25,11 @@ from swarmlet.manager.usage import UsageCache
 from swarmlet.manager.volume_claims import VolumeClaims
 
 
-def all_controllers(usage: UsageCache) -> list[Controller]:
+def all_controllers(usage: UsageCache, has_reported: HasReported = assume_reported) -> list[Controller]:
     """Returns new controllers for one term of leadership. `usage` has the CPU use of tasks."""
     return [
-        REPLICATED,
-        GLOBAL,
-        JOBS,
+        *(replace(each, has_reported=has_reported) for each in (REPLICATED, GLOBAL, JOBS)),
+        Absences(has_reported),
         ReturningTasks(),
         Allocator(),
         Scheduler(),

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
 from swarmlet.control.revision_changes import is_same_revision
+from swarmlet.rules.dependencies import dependencies_of
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.stack.edit import merged
 from swarmlet.stack.history import deployment_id
@@ -223,8 +224,9 @@ class Deployment:
             elif change.starts_rollout or (self._plan.is_deployment and not self._plan.stack.is_project):
                 # Docker's `stack deploy` names unchanged services too.
                 self._progress.report(f"Updating service {spec.name} (id: {service.id})")
-            # An update without changes still resumes a paused one, or stores new credentials.
-            if change.starts_rollout or spec.task_template.container_spec.pull_auth:
+            # An update without changes still resumes a paused one, or stores credentials or dependencies.
+            has_login = bool(spec.task_template.container_spec.pull_auth)
+            if change.starts_rollout or has_login or self._has_other_dependencies(change, service):
                 with _failing_to(f"update service {spec.name}"):
                     response = await self._update(change, spec, service)
                     if response.service.update_status.state == pb.UPDATE_STATE_PAUSED:
@@ -236,6 +238,10 @@ class Deployment:
         for warning in warnings:
             self._progress.warn(warning)
         self._follow(change.key, service, is_changed=is_changed)
+
+    def _has_other_dependencies(self, change: ServiceChange, service: pb.Service) -> bool:
+        dependencies = dependencies_of(self._options(change).get("deployment", pb.Deployment()))
+        return dependencies is not None and dependencies != service.dependencies
 
     def _options(self, change: ServiceChange) -> dict[str, Any]:
         """The other fields of the request that creates or updates the service."""
@@ -253,6 +259,7 @@ class Deployment:
         if not self._is_edit and change.key in stack.services:
             record.key, record.must_complete = change.key, change.key in stack.completing
             record.needs.extend(change.needs)
+            record.left_out_needs.extend(stack.left_out_needs.get(change.key, ()))
         if record.key and stack.set_variables is not None:
             variables = pb.DeployedVariables(names=stack.set_variables)
             if variables.ByteSize() <= _VARIABLES_BYTES_MAX:

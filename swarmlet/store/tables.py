@@ -258,6 +258,8 @@ class Tables:
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
                 "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
+                "key": lambda s: [(s.dependencies.stack, s.dependencies.key)] if s.dependencies.key else [],
+                "needs": lambda s: [(s.dependencies.stack, key) for key in s.dependencies.needs],
                 "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
                 "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
                 "password_secret": lambda s: password_secrets(s.spec),

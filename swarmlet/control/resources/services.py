@@ -54,6 +54,7 @@ from swarmlet.control.validation.service_spec import (
 )
 from swarmlet.control.validation.unrunnable import check_runnable
 from swarmlet.rules.constraints import constraint_warnings
+from swarmlet.rules.dependencies import dependencies_of
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
 from swarmlet.rules.project_files import folder_names, saved_files
@@ -124,7 +125,9 @@ class Services(ControlBase):
         def create(transaction: Transaction) -> None:
             if transaction.get(pb.Service, service_id) is not None:
                 return
-            service = pb.Service(id=service_id, spec=requested)
+            service = pb.Service(
+                id=service_id, spec=requested, dependencies=dependencies_of(request.deployment)
+            )
             service.spec_version.index = 1
             if is_job(requested.mode):
                 service.job_status.CopyFrom(_first_status(requested, self.now()))
@@ -174,6 +177,8 @@ class Services(ControlBase):
                 changed = with_spec(_with_due_update(view, current, spec, self.now()), spec)
                 if view.feature_level < DEFERRED_DATA_LEVEL and _completes_data_update(current, changed):
                     changed.previous_spec.CopyFrom(current.previous_spec)
+                if (dependencies := dependencies_of(request.deployment)) is not None:
+                    changed.dependencies.CopyFrom(dependencies)
             if changed == current:
                 return
             if is_job(changed.spec.mode) and changed.spec != current.spec:

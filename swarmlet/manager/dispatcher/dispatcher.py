@@ -99,6 +99,7 @@ class Dispatcher:
         self.draining = DrainingTasks(store, self.sessions)
         self.statuses = StatusWriter(store, now=now)
         self._liveness = Liveness(store, now=now, period_seconds=self._period_seconds)
+        self.has_reported = self._liveness.has_reported
         self._copies = Copies(store, self._liveness, managers)
         self._descriptions = Descriptions(store)
 

@@ -68,6 +68,8 @@ class Liveness:
         """Nodes whose deadline is the end of their restart's grace period."""
         self._heard: set[str] = set()
         """Nodes that have given a sign of life since this manager began to lead."""
+        self._reports_due: dict[str, float] = {}
+        """For the nodes that have registered since then: when the stored states of their tasks are theirs."""
         self._suspects_own_link = False
         self._excused: dict[str, datetime] = {}
         """Nodes that have more time because most were silent, with the time of their last heartbeat."""
@@ -88,6 +90,7 @@ class Liveness:
     def begin(self) -> None:
         """Starts the grace period of every stored node; called when this manager begins to lead."""
         self._heard.clear()
+        self._reports_due.clear()
         self._restart_deadlines()
 
     def _restart_deadlines(self) -> None:
@@ -109,6 +112,10 @@ class Liveness:
     def node_ids(self) -> set[str]:
         """All nodes that are not DOWN; also some that were removed."""
         return set(self._deadlines)
+
+    def has_reported(self, node_id: str) -> bool:
+        """Whether the node is in touch with this leader, and has had the time to report tasks that ended."""
+        return node_id not in self._excused and self._reports_due.get(node_id, math.inf) <= self._clock.time()
 
     def record_heartbeat(self, node_id: str, period_seconds: float) -> None:
         """Records a sign of life from the node, which will give the next within `period_seconds`."""
@@ -145,6 +152,7 @@ class Liveness:
         self._deadlines.pop(node_id, None)
         self._restarting.discard(node_id)
         self._heard.discard(node_id)
+        self._reports_due.pop(node_id, None)
         self._excused.pop(node_id, None)
         self._gaps.pop(node_id, None)
 
@@ -161,6 +169,10 @@ class Liveness:
         async with self._locks[node_id]:
             # Again: it may have been marked DOWN meanwhile, and a node that is DOWN has no deadline.
             self.record_heartbeat(node_id, period_seconds)
+            if hello.has_reported_all or not self._store.view.tasks.count("node", node_id):
+                self._reports_due.setdefault(node_id, self._clock.time())
+            else:
+                self._reports_due[node_id] = self._clock.time() + REPORT_DELAY.total_seconds()
             gap = self._gaps.pop(node_id, None)
             as_ready = functools.partial(_as_ready, hello=hello, caller=caller, gap=gap, now=self._now())
             # Hardly any node comes back changed, and under a new leader all come back at once.

@@ -3,7 +3,7 @@
 `services` and `jobs` have the controllers of services; `reaper` deletes old tasks. `slot`
 decides about one slot, `rollout` about the order among slots, `gate` and `pre_start` how far a
 new revision may spread, `budget` whether a running task may be stopped, `restart` whether a task that ended
-is followed by another, `cron` when a job runs.
+is followed by another, `dependencies` whether a task waits for another service, `cron` when a job runs.
 Nothing here talks to a node: this package creates tasks and sets their desired states, and the scheduler
 and the agents do the rest.
 """

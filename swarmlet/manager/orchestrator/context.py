@@ -14,6 +14,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
+from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported, awaited_service
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.convergence.slot_tasks import age_order
@@ -30,10 +31,13 @@ Whatever cannot run (a wrong argument, a variable that is missing) ends within i
 class PlanContext:
     """What every slot of one service is judged by, in one plan."""
 
-    def __init__(self, view: Tables, service: pb.Service, now: datetime) -> None:
+    def __init__(
+        self, view: Tables, service: pb.Service, now: datetime, has_reported: HasReported = assume_reported
+    ) -> None:
         self.view = view
         self.service = service
         self.now = now
+        self._has_reported = has_reported
         self._nodes: dict[str, pb.Node | None] = {}
         self.revision = Revision(service, view.nodes.get)
         self.is_global = is_global(service.spec.mode)
@@ -91,6 +95,11 @@ class PlanContext:
     def data(self) -> frozenset[str]:
         """The volumes and directories that a new task may write to."""
         return data_of(pb.Task(spec=self.service.spec.task_template))
+
+    @cached_property
+    def awaited_service(self) -> str:
+        """The name of a missing dependency that keeps tasks from starting; empty if there is none."""
+        return awaited_service(self.view, self.service, self._has_reported)
 
     def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
         """Returns the tasks of removed services that are still stopping and have one of the volumes."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime
 from itertools import count
 
 from swarmlet.api import pb
@@ -19,7 +18,12 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.cron import plan_schedule
-from swarmlet.manager.orchestrator.services import NEW_SLOTS_PER_PASS_MAX, ServiceController, remove_all
+from swarmlet.manager.orchestrator.services import (
+    NEW_SLOTS_PER_PASS_MAX,
+    ContextOf,
+    ServiceController,
+    remove_all,
+)
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
@@ -169,7 +173,7 @@ def _forget_runs(tx: Transaction, s: PlanContext, ended: set[int]) -> None:
             changed.job_status.earlier_iterations[:] = left
 
 
-def _plan_node(view: Tables, node_id: str, _now: datetime, plan: ReconcilePlan) -> None:
+def _plan_node(view: Tables, node_id: str, _context_of: ContextOf, plan: ReconcilePlan) -> None:
     """Queues the jobs with a task on the node that has not ended, and all that run on every node."""
     there = {t.service_id for t in view.tasks.find("node", node_id) if not is_terminal(t.status.state)}
     jobs = (service for service in view.services if is_job(service.spec.mode))

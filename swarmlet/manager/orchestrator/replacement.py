@@ -78,6 +78,9 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePl
         return bool(new.moves_from)
     if not new.takes_place_of or not _is_prepared(s, new) or s.takeovers_left <= 0:
         return True
+    if s.awaited_service:
+        # The new task could not start yet.
+        return True
     if not s.budget.allows(old):
         # Before the count: the takeover of another slot may be what the budget waits for.
         return True

@@ -16,6 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, sort_slot
+from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
@@ -33,6 +34,8 @@ from swarmlet.store.watch import ObjectChange
 NEW_SLOTS_PER_PASS_MAX = 2_000
 """Bounds the time of one pass; the rest follows in the next."""
 
+ContextOf = Callable[[pb.Service], PlanContext]
+
 
 @dataclass
 class ServiceController:
@@ -48,7 +51,8 @@ class ServiceController:
     """Whether a task belongs to a service of these modes."""
     plan_service: Callable[[PlanContext, ReconcilePlan], Iterator[None]]
     """Adds to the plan in steps. All slots are judged by their tasks at the beginning."""
-    plan_node: Callable[[Tables, str, datetime, ReconcilePlan], None]
+    plan_node: Callable[[Tables, str, ContextOf, ReconcilePlan], None]
+    has_reported: HasReported = assume_reported
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
         old, value = change.old, change.current
@@ -67,17 +71,20 @@ class ServiceController:
         return [service.id for service in view.services if mode_of(service) in self.modes]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        def context_of(service: pb.Service) -> PlanContext:
+            return PlanContext(view, service, now, self.has_reported)
+
         plan = ReconcilePlan()
         match key:
             case ("node", str(node_id)):
-                self.plan_node(view, node_id, now, plan)
+                self.plan_node(view, node_id, context_of, plan)
             case ("volume", volume):
                 users = filter(self.is_own, view.tasks.find("volume", volume))
                 plan.others.extend({t.service_id for t in users if t.desired_state == pb.TASK_STATE_READY})
             case str(service_id):
                 service = view.services.get(service_id)
                 if service is not None and mode_of(service) in self.modes:
-                    self._plan_all_slots(PlanContext(view, service, now), plan)
+                    self._plan_all_slots(context_of(service), plan)
         return plan
 
     def _plan_all_slots(self, s: PlanContext, plan: ReconcilePlan) -> None:
@@ -125,7 +132,7 @@ def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePlan) ->
 # ---- replicated services
 
 
-def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: ReconcilePlan) -> None:
+def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
     """Plans the slots of the tasks on one node; all of a service only while it is updated."""
     situations: dict[str, PlanContext] = {}
     whole: set[str] = set()
@@ -138,7 +145,7 @@ def _plan_replicated_on_node(view: Tables, node_id: str, now: datetime, plan: Re
         service = view.services.get(service_id)
         if service is None or mode_of(service) != "replicated":
             continue
-        context = situations.setdefault(service_id, PlanContext(view, service, now))
+        context = situations.setdefault(service_id, context_of(service))
         slot = sort_slot(context, view.tasks.find("slot", key))
         if slot.newest.one_off:
             # An earlier step on this node may be what the next one waits for.
@@ -220,10 +227,10 @@ def _superfluous(
 # ---- global services
 
 
-def _plan_global_on_node(view: Tables, node_id: str, now: datetime, plan: ReconcilePlan) -> None:
+def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
     for service in view.services:
         if mode_of(service) == "global":
-            s = PlanContext(view, service, now)
+            s = context_of(service)
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
             if _is_at_gate(service) or any(is_desired_up(t) and s.revision.is_outdated(t) for t in tasks):
                 # After a pause, the node takes part in updates again: all of the service is planned.

@@ -17,6 +17,7 @@ from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
+from swarmlet.manager.orchestrator.dependencies import note_wait
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until
 from swarmlet.manager.orchestrator.tasks import (
@@ -41,6 +42,8 @@ from swarmlet.store.volumes import claimed_keys
 
 STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
+DEPENDENCY_POLL = timedelta(seconds=0.5)
+"""No stored change tells when the node of a dependency has reported."""
 
 
 def plan_slot(s: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
@@ -79,6 +82,8 @@ def _start_when_due(
     if not restart.start_is_due(task, s.now):
         plan.requeue_at(time_of(task.start_after))
         return
+    if _waits_for_dependency(s, task, plan):
+        return
     leftovers = s.leftovers(data_of(task))
     before = [t for t in (*slot.tasks, *leftovers) if t.id != task.id and is_occupying(t)]
     if before and task.status.state < pb.TASK_STATE_ASSIGNED:
@@ -94,6 +99,17 @@ def _start_when_due(
         plan.edits.append(start_prepared(task.id))
     else:
         plan.requeue_at(until)
+
+
+def _waits_for_dependency(s: PlanContext, task: pb.Task, plan: ReconcilePlan) -> bool:
+    if task.status.state < pb.TASK_STATE_ASSIGNED:
+        # It may get a node only at the next boot, when its dependencies are missing.
+        return bool(s.service.dependencies.needs)
+    if task.awaited_service != s.awaited_service:
+        plan.edits.append(note_wait(task.id, s.awaited_service))
+    if s.awaited_service:
+        plan.requeue_at(s.now + DEPENDENCY_POLL)
+    return bool(s.awaited_service)
 
 
 def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:

@@ -154,7 +154,7 @@ def new_task(
     task.slot, task.node_id, task.restarts = slot, node_id, restarts
     if run is not None:
         task.job_iteration.index = run
-    has_to_wait = has_to_wait or stopped_until(service, now) is not None
+    has_to_wait = has_to_wait or bool(service.dependencies.needs) or stopped_until(service, now) is not None
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)
     _complete_image(task, service)
     if start_after is not None:
@@ -237,6 +237,7 @@ def start_prepared(tx: Transaction, task_id: str) -> None:
         return
     with tx.edit(task) as changed:
         changed.desired_state = target_state(changed)
+        changed.awaited_service = ""
 
 
 def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> bool:

@@ -471,7 +471,8 @@ class Manager:
     async def _lead(self) -> None:
         store, now = self.store, self._now
         self.controllers = [
-            ReconcileLoop(store, each, now=now) for each in all_controllers(self.dispatcher.usage)
+            ReconcileLoop(store, each, now=now)
+            for each in all_controllers(self.dispatcher.usage, self.dispatcher.has_reported)
         ]
         jobs: dict[str, Job] = {
             "dispatcher": self.dispatcher.run,

@@ -245,6 +245,7 @@ def with_only(stack: Stack, keys: Container[str]) -> Stack:
         stack,
         services=services,
         needs={key: [need for need in stack.needs[key] if need in services] for key in services},
+        left_out_needs={key: [need for need in stack.needs[key] if need not in services] for key in services},
         secrets=[spec for spec in stack.secrets if spec.name in used],
         configs=[spec for spec in stack.configs if spec.name in used],
         inactive={*stack.inactive, *(spec.name for key, spec in stack.services.items() if key not in keys)},

@@ -1,0 +1,142 @@
+"""Counts how long each service that others depend on has been missing. `dependencies` acts on the count.
+
+The count is stored, so that a new leader continues it. It is a sum of the short steps between two looks, not
+a difference of two dates: neither the time in which the swarm was off nor a step of the clock counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.taskstate import is_running
+from swarmlet.manager.orchestrator.dependencies import (
+    WAIT_SECONDS_MAX,
+    HasReported,
+    has_node,
+    is_missing,
+    runs_once,
+    servers_needed_by,
+)
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.rules.dependencies import dependencies_of
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import ObjectChange
+
+POLL = timedelta(seconds=1)
+STEP_SECONDS_MAX = 2.0
+"""What counts of the time between two looks."""
+STORED_SECONDS = 10
+"""The count is stored in multiples of this, since each is a write on all managers."""
+STEADY_SECONDS = 10.0
+"""How long a service serves before its absence is over. One that crashes after each start stays missing."""
+
+
+@dataclass
+class _Count:
+    at: datetime
+    seconds: float
+    seconds_with_node: float
+    back_seconds: float = 0
+
+
+class Absences:
+    """Keys are service ids, and ("needs", id) for what a service depends on."""
+
+    name = "absences"
+
+    def __init__(self, has_reported: HasReported) -> None:
+        self._has_reported = has_reported
+        self._counts: dict[str, _Count] = {}
+
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
+        match change.current:
+            case pb.Task() as task if STACK_LABEL in task.service_labels and change.differs(is_running):
+                return [task.service_id]
+            case pb.Service() as service:
+                return _keys_of(service)
+        return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return [key for service in view.services for key in _keys_of(service)]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        plan = ReconcilePlan()
+        match key:
+            case ("needs", str(service_id)) if (service := view.services.get(service_id)) is not None:
+                plan.others.extend(other.id for other in servers_needed_by(view, service))
+                if not service.HasField("dependencies") and (recorded := _from_history(view, service_id)):
+                    plan.edits.append(_store_dependencies(service_id, recorded))
+            case str(service_id) if (service := view.services.get(service_id)) is not None:
+                absence = self._count(view, service, now)
+                if absence != service.absence:
+                    plan.edits.append(_store_absence(service_id, absence))
+                if service_id in self._counts:
+                    plan.requeue_at(now + POLL)
+            case str(service_id):
+                self._counts.pop(service_id, None)
+        return plan
+
+    def _count(self, view: Tables, service: pb.Service, now: datetime) -> pb.ServiceAbsence:
+        """Adds the time since the last look, and returns what is to be stored."""
+        own, stored = service.dependencies, service.absence
+        is_needed = view.services.count("needs", (own.stack, own.key)) and not runs_once(service)
+        is_absent = is_needed and is_missing(view, service, self._has_reported)
+        if not (is_absent or service.id in self._counts or service.HasField("absence")):
+            return pb.ServiceAbsence()
+        count = self._counts.setdefault(service.id, _Count(now, stored.seconds, stored.seconds_with_node))
+        step_seconds = min(max((now - count.at).total_seconds(), 0.0), STEP_SECONDS_MAX)
+        count.at = now
+        if is_absent:
+            count.seconds += step_seconds
+            count.seconds_with_node += step_seconds if has_node(view, service) else 0.0
+        count.back_seconds = 0.0 if is_absent else count.back_seconds + step_seconds
+        if count.back_seconds >= STEADY_SECONDS:
+            del self._counts[service.id]
+            return pb.ServiceAbsence()
+        return pb.ServiceAbsence(
+            seconds=_stored(count.seconds), seconds_with_node=_stored(count.seconds_with_node)
+        )
+
+
+def _keys_of(service: pb.Service) -> list[Key]:
+    is_of_stack = STACK_LABEL in service.spec.labels or service.HasField("dependencies")
+    return [service.id, ("needs", service.id)] if is_of_stack else []
+
+
+def _stored(seconds: float) -> int:
+    return min(int(seconds) // STORED_SECONDS * STORED_SECONDS, WAIT_SECONDS_MAX)
+
+
+def _from_history(view: Tables, service_id: str) -> pb.Dependencies | None:
+    """Returns the dependencies of a service that an older leader has deployed, if its revisions have them.
+
+    Those of all revisions count, since an older `up --no-deps` has recorded none.
+    """
+    recorded = (dependencies_of(each.deployment) for each in view.history.revisions_of(service_id))
+    known = [each for each in recorded if each is not None]
+    if not known:
+        return None
+    known[-1].needs[:] = sorted({need for each in known for need in each.needs})
+    return known[-1]
+
+
+@edit
+def _store_dependencies(tx: Transaction, service_id: str, dependencies: pb.Dependencies) -> None:
+    service = tx.get(pb.Service, service_id)
+    if service is not None and not service.HasField("dependencies"):
+        with tx.edit(service) as changed:
+            changed.dependencies.CopyFrom(dependencies)
+
+
+@edit
+def _store_absence(tx: Transaction, service_id: str, absence: pb.ServiceAbsence) -> None:
+    if (service := tx.get(pb.Service, service_id)) is not None:
+        with tx.edit(service) as changed:
+            changed.ClearField("absence")
+            if absence.seconds:
+                changed.absence.CopyFrom(absence)

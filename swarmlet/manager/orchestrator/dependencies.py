@@ -1,0 +1,110 @@
+"""`depends_on` for the tasks that the swarm starts by itself, as after a boot or the loss of a node.
+
+Such a task is prepared, but not started while a service that it depends on is missing. It therefore cannot
+fail for that, and uses up no restart attempt. `absences` counts how long a service has been missing, which
+limits the wait. The order within a deployment is `stack.deployment`'s.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.modes import is_global, is_job
+from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_for
+from swarmlet.manager.reconcile import edit
+from swarmlet.rules.convergence.slot_tasks import Key, is_given_up, slot_of
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+
+WAIT_SECONDS_MAX = 120
+
+HasReported = Callable[[str], bool]
+"""Whether the stored states of a node's tasks are up to date. After a boot they still say Running."""
+
+
+def assume_reported(_node_id: str) -> bool:
+    return True
+
+
+def awaited_service(view: Tables, service: pb.Service, has_reported: HasReported) -> str:
+    """Returns the name of a dependency that the service's tasks must wait for now; empty if there is none."""
+    for other in servers_needed_by(view, service):
+        if not is_missing(view, other, has_reported) or _is_overdue(view, other):
+            continue
+        # Deployments of parts of a stack can leave a cycle, whose services would all wait.
+        if all(each.id != service.id for each in _reachable(view, other, lambda _: True)):
+            return other.spec.name
+    return ""
+
+
+def servers_needed_by(view: Tables, service: pb.Service) -> list[pb.Service]:
+    """Returns the services that must be healthy.
+
+    One that runs once is not run again after a boot, so its own dependencies take its place: an application
+    often depends on its database only through a migration.
+    """
+    return [other for other in _reachable(view, service, runs_once) if not runs_once(other)]
+
+
+def runs_once(service: pb.Service) -> bool:
+    return service.dependencies.must_complete or is_job(service.spec.mode)
+
+
+def is_missing(view: Tables, service: pb.Service, has_reported: HasReported) -> bool:
+    """Whether no task of the service serves, although one is to."""
+    if not is_global(service.spec.mode) and not service.spec.mode.replicated.replicas:
+        return False
+    slots: dict[Key, list[pb.Task]] = {}
+    for task in view.tasks.find("service", service.id):
+        if is_running(task) and _fit(view, task) is not NodeFit.LOST and has_reported(task.node_id):
+            return False
+        slots.setdefault(slot_of(task), []).append(task)
+    is_wanted = any(is_desired_up(task) for slot in slots.values() for task in slot)
+    return is_wanted or not any(map(is_given_up, slots.values()))
+
+
+def has_node(view: Tables, service: pb.Service) -> bool:
+    """Whether a node that has or had a task of the service is up, and not drained."""
+    tasks = view.tasks.find("service", service.id)
+    return any(task.node_id and _fit(view, task) is NodeFit.FITS for task in tasks)
+
+
+def _is_overdue(view: Tables, service: pb.Service) -> bool:
+    """Whether a missing service has had its time.
+
+    Servers are switched off and on one after the other. So the time in which its own was away does not count
+    against a service that can start again now.
+    """
+    absence = service.absence
+    return (absence.seconds_with_node if has_node(view, service) else absence.seconds) >= WAIT_SECONDS_MAX
+
+
+def _fit(view: Tables, task: pb.Task) -> NodeFit:
+    return node_fit_for(task.node_id, task.endpoint.spec, view.nodes.get)
+
+
+def _reachable(
+    view: Tables, start: pb.Service, through: Callable[[pb.Service], bool]
+) -> Iterator[pb.Service]:
+    """Yields the dependencies of `start`, and those of each for which `through` holds, once each."""
+    seen: set[str] = set()
+    left = [start]
+    for service in left:
+        for key in service.dependencies.needs:
+            for other in view.services.find("key", (service.dependencies.stack, key)):
+                if other.id not in seen:
+                    seen.add(other.id)
+                    yield other
+                    if through(other):
+                        left.append(other)
+
+
+@edit
+def note_wait(tx: Transaction, task_id: str, name: str) -> None:
+    """Stores which service the task waits for, for the displays."""
+    task = tx.get(pb.Task, task_id)
+    if task is not None and task.desired_state == pb.TASK_STATE_READY:
+        with tx.edit(task) as changed:
+            changed.awaited_service = name

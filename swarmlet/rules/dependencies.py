@@ -1,0 +1,17 @@
+"""What a service keeps of its `depends_on`, for the tasks that the swarm starts by itself."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+
+
+def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
+    """Returns what the deployment's files say of the service; None if it has not read its settings there."""
+    if not deployment.key or deployment.is_partial:
+        return None
+    return pb.Dependencies(
+        stack=deployment.stack,
+        key=deployment.key,
+        needs=sorted({*deployment.needs, *deployment.left_out_needs}),
+        must_complete=deployment.must_complete,
+    )
