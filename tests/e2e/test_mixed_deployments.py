@@ -1,4 +1,4 @@
-"""Deployments between this version and 0.6, which keeps no records of work."""
+"""Deployments between this version and 0.6, which keeps neither records of work nor dependencies."""
 
 import os
 import subprocess
@@ -6,9 +6,24 @@ import sys
 
 import pytest
 
+from swarmlet.lab import cluster
 from tests.released import sources
 
 STACK = "services: {web: {image: none, command: sleep 3600, environment: {V: '%s'}, stop_signal: SIGKILL}}"
+ORDERED = """
+x-all: &all {image: none, stop_signal: SIGKILL}
+services:
+  db:
+    <<: *all
+    command: sleep 3600
+    healthcheck: {test: "test -f DIR/ready", interval: 200ms, start_period: 5m, start_interval: 200ms}
+    deploy: {restart_policy: {delay: 0s}, placement: {constraints: [node.role==worker]}}
+  web:
+    <<: *all
+    command: sh -c "ls DIR/ready >>DIR/starts 2>&1; exec sleep 3600"
+    depends_on: {db: {condition: service_healthy}}
+    deploy: {mode: global, restart_policy: {delay: 0s}}
+"""
 
 
 @pytest.fixture
@@ -17,11 +32,16 @@ def released(tmp_path):
     return tmp_path / "released"
 
 
-def deploy(node, release, source=sources.ROOT):
-    """Deploys with the client in `source`, and returns the variables that the service then has."""
+def deploy_file(node, text, source=sources.ROOT):
+    """Deploys with the client in `source`."""
     words = [sys.executable, "-m", "swarmlet", "-H", node.host, "stack", "deploy", "-d", "-c", "-", "shop"]
     environment = {**os.environ, "PYTHONPATH": str(source)}
-    subprocess.run(words, input=STACK % release, text=True, env=environment, cwd=source, check=True)
+    subprocess.run(words, input=text, text=True, env=environment, cwd=source, check=True)
+
+
+def deploy(node, release, source=sources.ROOT):
+    """Returns the variables that the service then has."""
+    deploy_file(node, STACK % release, source)
     return node.swarmlet("service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Env}}", "shop_web")
 
 
@@ -38,3 +58,35 @@ def test_clients_of_both_versions_deploy_in_turn(daemons, released, monkeypatch,
     assert found == ["[V=1]\n", "[V=2]\n", "[V=3]\n"]
     node.swarmlet("stack", "rm", "shop")
     assert "All is well" in node.swarmlet("status")
+
+
+def test_a_stack_of_the_last_release_boots_in_order_under_a_new_leader(daemons, released, monkeypatch):
+    """The worker keeps the last release."""
+    monkeypatch.chdir(daemons.directory)
+    stack = ORDERED.replace("DIR", str(daemons.directory))
+    ready, starts = daemons.directory / "ready", daemons.directory / "starts"
+    manager, worker = (daemons.ready(name, build=released) for name in ("manager1", "manager2"))
+    manager.swarmlet("swarm", "init")
+    invitation = manager.swarmlet("swarm", "join-token", "worker").split()
+    worker.swarmlet("swarm", "join", *invitation[invitation.index("--token") :][:3])
+    ready.touch()
+    deploy_file(manager, stack, released)
+    manager.until(lambda: starts.exists() and len(starts.read_text().splitlines()) == 2, "both tasks")
+    deploy_file(manager, stack)
+
+    cluster.end_processes(daemons.directory)
+    ready.unlink()
+    manager = daemons.ready("manager1")
+    daemons.ready("manager2", build=released)
+    manager.until(
+        lambda: manager.swarmlet("service", "ps", "shop_web").count("waits for service shop_db") == 2,
+        "two tasks that wait",
+    )
+    ready.touch()
+    manager.until(lambda: len(starts.read_text().splitlines()) == 4, "both tasks again")
+
+    assert starts.read_text().splitlines() == [str(ready)] * 4
+    versions = ("service", "inspect", "-f", "{{.Spec}} {{.PreviousSpec}}", "shop_db", "shop_web")
+    before = manager.swarmlet(*versions), manager.swarmlet("stack", "ps", "-q", "shop")
+    deploy_file(manager, stack)
+    assert (manager.swarmlet(*versions), manager.swarmlet("stack", "ps", "-q", "shop")) == before

@@ -19,8 +19,8 @@ DATABASE = ("deploy", {"has_volume": True})
 FAULTS = [
     (
         mutants.data_that_updates_services_at_once,
-        [("deploy", {"web_needs_db": HEALTHY}), ("deploy", {"app": "good", "config": True, "db": "slow"})],
-        "web.1 runs a combination that no command asked for (app-1 + config-2 + secret-0)",
+        [("deploy", {"worker_needs_web": HEALTHY}), RELEASE],
+        "worker.1 runs a combination that no command asked for (app-1 + config-2)",
     ),
     (
         mutants.dependencies_that_ignore_pre_start,
