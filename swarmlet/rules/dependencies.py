@@ -15,3 +15,11 @@ def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
         needs=sorted({*deployment.needs, *deployment.left_out_needs}),
         must_complete=deployment.must_complete,
     )
+
+
+def awaited_service_of(task: pb.Task) -> str:
+    """Returns the name of the dependency that the task waits for; empty if there is none.
+
+    An older leader starts such a task, and leaves the name in it.
+    """
+    return task.awaited_service if task.desired_state == task.status.state == pb.TASK_STATE_READY else ""

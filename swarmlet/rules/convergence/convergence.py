@@ -50,6 +50,7 @@ from swarmlet.rules.convergence.task_errors import (
 )
 from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.rules.convergence.waits import Stopping, stopping_tasks, wait_of
+from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.util.plurals import plural
 
@@ -410,7 +411,8 @@ class Convergence:
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
-            last = max(failed, key=age_order, default=None)
+            # While a task waits for a dependency, that says more than how the last one ended.
+            last = None if awaited_service_of(task) else max(failed, key=age_order, default=None)
             slot.trouble = _describe_problem(slot, last)
             slot.name = name_with_node(slot.name, last, lambda node_id: self._nodes().get(node_id))
         is_to_end = self._must_complete or is_job(service.spec.mode)

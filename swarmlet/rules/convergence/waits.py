@@ -13,6 +13,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.rules.convergence.slot_tasks import Key, is_awaited, slot_of
+from swarmlet.rules.dependencies import awaited_service_of
 
 NO_NODE_SECONDS = 30.0
 """After this time without a node that can run it, an update's new task has failed."""
@@ -68,8 +69,8 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
         own = f", which {old.status.wait_reason}" if old.status.wait_reason else ""
         cause = f"waits for the end of task {old.id[:12]} on {hostname(old.node_id)}{own}"
         return Wait(cause, host, stalled_at=old.updated_at.seconds + STALL_SECONDS)
-    if task.awaited_service and task.desired_state == pb.TASK_STATE_READY:
-        return Wait(f"waits for service {task.awaited_service}, which it depends on", host)
+    if dependency := awaited_service_of(task):
+        return Wait(f"waits for service {dependency}, which it depends on", host)
     if task.takes_place_of:
         return Wait("starts when the old task has stopped", host, is_routine=True)
     is_delayed = task.desired_state == pb.TASK_STATE_READY and task.HasField("start_after")

@@ -181,7 +181,7 @@ async def test_every_display_says_what_the_task_waits_for(shop):
 
     assert WAITS in await shop.run("service", "ps", "shop_web")
     assert WAITS in await shop.run("status", status=1)
-    assert WAITS in await shop.run("service", "scale", "shop_web=2")
+    assert (await shop.run("service", "scale", "shop_web=2")).count(WAITS) == 2
     assert WAITS not in await shop.run("service", "ps", "shop_web")
 
 
