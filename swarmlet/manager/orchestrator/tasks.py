@@ -157,7 +157,8 @@ def new_task(
     task.sequence = next_sequence(tx.view, task)
     if run is not None:
         task.job_iteration.index = run
-    has_to_wait = has_to_wait or stopped_until(ClockSteps(tx.view).service(service), now) is not None
+    is_stopped = stopped_until(ClockSteps(tx.view).service(service), now) is not None
+    has_to_wait = has_to_wait or is_stopped or bool(service.dependencies.needs)
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)
     _complete_image(task, service)
     if start_after is not None:
@@ -247,6 +248,7 @@ def start_prepared(tx: Transaction, task_id: str) -> None:
         return
     with tx.edit(task) as changed:
         changed.desired_state = target_state(changed)
+        changed.awaited_service = ""
 
 
 def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> bool:

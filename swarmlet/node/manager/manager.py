@@ -495,7 +495,8 @@ class Manager:
     async def _lead(self, clock_offset: timedelta) -> None:
         store, now = self.store, self._now
         self.controllers = [
-            ReconcileLoop(store, each, now=self._clock.now) for each in all_controllers(self.dispatcher.usage)
+            ReconcileLoop(store, each, now=self._clock.now)
+            for each in all_controllers(self.dispatcher.usage, self.dispatcher.has_reported)
         ]
         jobs: dict[str, Job] = {
             "clock": self._clock.run,
