@@ -2,6 +2,7 @@
 
 Updates, rollbacks, drains, rebalancing, lost nodes and previews all ask `why_no_overlap`. If it has a reason,
 the old task stops first. What depends on the successor's node, `exclude_each_other` adds once it has one.
+`guarded_share` says when not even the loss of a node lets a successor start.
 The manual prints the result as a table, in docs/reference/services.md.
 """
 
@@ -12,8 +13,9 @@ from enum import Enum, auto
 from swarmlet.api import pb
 from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.volumes import LOCAL_DRIVERS
-from swarmlet.rules.writers import why_one_writer
+from swarmlet.rules.storage import Storage, is_shared, name_for
+from swarmlet.rules.volumes import describe_claimed, is_path, is_remote
+from swarmlet.rules.writers import guarded_mounts, why_one_writer
 from swarmlet.store.tables import Tables, data_of, volumes_of
 from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data
 
@@ -39,8 +41,8 @@ def why_no_overlap(
     `order` is that of the update or rollback under way; by default that of the service's updates.
     """
     if act is Act.NODE_LOSS:
-        is_shared = volumes_of(old) and not _is_disposable(spec)
-        has_data = is_shared or _has_data(view, spec, old, old.node_id)
+        has_volumes = volumes_of(old) and not _is_disposable(spec)
+        has_data = has_volumes or _has_data(view, spec, old, old.node_id)
         return _why_once(view, old) or _why_named(old) or (HAS_DATA if has_data else "")
     if reason := why_one_writer(spec, old.spec):
         return reason
@@ -69,6 +71,26 @@ def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:
     return ""
 
 
+def guarded_share(view: Tables, task: pb.Task, service_id: str = "") -> str:
+    """Names the task's data that other nodes can open too, but must not while it may run; empty if none.
+
+    No time makes that safe: a successor waits until the task's end is known, or its node is removed.
+    `service_id` is the successor's, whose settings count. By default it is the task's own.
+    """
+    if not task.slot or task.one_off or not task.spec.container_spec.mounts:
+        return ""
+    service = view.services.get(service_id or task.service_id)
+    spec = pb.ServiceSpec(task_template=task.spec) if service is None else service.spec
+    for mount in guarded_mounts(spec, task.spec):
+        name = name_for(task, Storage.of(mount))
+        # A local volume can stand for a path. The node that exports a path has it on its own disk.
+        path = mount.volume_options.driver_config.options.get("device", name)
+        is_on_server = is_path(path) and any(is_shared(node, path) for node in view.nodes)
+        if is_remote(mount) or name in task.shared_paths or is_on_server:
+            return describe_claimed(name)
+    return ""
+
+
 def is_exclusive(task: pb.Task) -> bool:
     """Whether the task has a volume or a device, which its successor cannot use at the same time."""
     return bool(volumes_of(task) or _devices(task))
@@ -78,10 +100,8 @@ def exclude_each_other(one: pb.Task, other: pb.Task) -> bool:
     """Whether two tasks of one slot, both with a node, cannot run at the same time."""
     if _volumes_everywhere(one) & _volumes_everywhere(other):
         return True
-    if one.node_id == other.node_id:
-        return bool(volumes_of(one) & volumes_of(other) or _devices(one) & _devices(other))
-    has_shared_path = not set(one.shared_paths).isdisjoint(other.shared_paths)
-    return has_shared_path and all(why_one_writer(pb.ServiceSpec(task_template=t.spec)) for t in (one, other))
+    has_same = volumes_of(one) & volumes_of(other) or _devices(one) & _devices(other)
+    return one.node_id == other.node_id and bool(has_same)
 
 
 def _why_once(view: Tables, task: pb.Task) -> str:
@@ -115,13 +135,7 @@ def _is_disposable(spec: pb.ServiceSpec) -> bool:
 
 def _volumes_everywhere(task: pb.Task) -> frozenset[str]:
     """Those of the task's volumes that are the same on every node."""
-    drivers = ((m.source, m.volume_options.driver_config) for m in task.spec.container_spec.mounts)
-    # The local driver mounts shares too: `type: nfs, o: addr=...`.
-    return volumes_of(task) & {
-        source
-        for source, driver in drivers
-        if driver.name not in LOCAL_DRIVERS or "addr=" in driver.options.get("o", "")
-    }
+    return volumes_of(task) & {mount.source for mount in task.spec.container_spec.mounts if is_remote(mount)}
 
 
 def _devices(task: pb.Task) -> frozenset[str]:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.volumes import expanded, has_mounts, local_mounts, volume_names
+from swarmlet.rules.volumes import expanded, has_mounts, is_remote, local_mounts, volume_names
 
 _OF_THE_SYSTEM = re.compile(
     r"/|/(dev|lib|proc|run|sys|tmp|var/log|var/run)(/.*)?|/var/lib/docker(/containers|/volumes)?|.*\.sock"
@@ -62,6 +62,16 @@ def storages(spec: pb.TaskSpec) -> list[Storage]:
     """
     mounts = (*local_mounts(spec), *_path_mounts(spec))
     return [Storage.of(mount) for mount in mounts if not (mount.read_only or is_folder(mount))]
+
+
+def data_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
+    """The mounts in which a program may have its own data, as opposed to uploads or backups.
+
+    Those are its local volumes, if it has any. Otherwise they are its paths, and its volumes on file servers.
+    """
+    remote = filter(is_remote, spec.container_spec.mounts)
+    local = [mount for mount in local_mounts(spec) if not (mount.read_only or is_folder(mount))]
+    return local or [mount for mount in (*_path_mounts(spec), *remote) if not mount.read_only]
 
 
 def mounts_by_target(spec: pb.TaskSpec) -> dict[str, Storage]:

@@ -113,6 +113,14 @@ def is_local(driver: pb.Driver) -> bool:
     return driver.name in LOCAL_DRIVERS and not is_remote
 
 
+def is_remote(mount: pb.Mount) -> bool:
+    """Whether it is a volume that is the same on every node: one of a file server, or of a plugin."""
+    driver = mount.volume_options.driver_config
+    options = driver.options
+    is_share = "addr=" in options.get("o", "") or SHARED_FILE_SYSTEM.fullmatch(options.get("type", ""))
+    return bool(mount.source and (is_share or driver.name not in LOCAL_DRIVERS))
+
+
 def local_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
     """The mounts of named local volumes that a task's replacement would look for too."""
     return [

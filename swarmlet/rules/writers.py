@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
-from swarmlet.rules.backups.data_directories import database_mount
-from swarmlet.rules.storage import storages
+from swarmlet.rules.backups.data_directories import database_mounts
+from swarmlet.rules.storage import data_mounts, storages
 from swarmlet.rules.volumes import describe_volumes, written_volumes
 
 _RISK = "which can destroy a database"
@@ -74,14 +74,23 @@ def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:
 
     `earlier` are the specs of tasks that the service still has.
     """
-    if allows_writers(spec):
-        return ""
     for task in (spec.task_template, *earlier):
-        if target := database_mount(task, is_database=bool(spec.backup.database)):
-            return f"it keeps a database in {target}"
-        if spec.task_template.placement.single_writer and storages(task):
-            return "it is the single writer of its data"
+        if mounts := guarded_mounts(spec, task):
+            is_single = spec.task_template.placement.single_writer
+            return (
+                "it is the single writer of its data"
+                if is_single
+                else f"it keeps a database in {mounts[0].target}"
+            )
     return ""
+
+
+def guarded_mounts(spec: pb.ServiceSpec, task: pb.TaskSpec) -> list[pb.Mount]:
+    """The mounts of a task of this service that no two tasks may have open."""
+    if allows_writers(spec):
+        return []
+    mounts = database_mounts(task, is_database=bool(spec.backup.database))
+    return mounts or (data_mounts(task) if spec.task_template.placement.single_writer else [])
 
 
 def writable_paths(spec: pb.ServiceSpec) -> set[str]:

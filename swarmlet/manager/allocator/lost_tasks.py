@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.allocator import AddressesExhausted, AllocationError
 from swarmlet.manager.reconcile import Edit, edit
+from swarmlet.placement.overlap import guarded_share
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claimed_keys
@@ -33,7 +34,8 @@ def _is_lost(view: Tables, task: pb.Task, node: pb.Node | None) -> bool:
     is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
     # A database that waits for its node must not be stopped for a successor that waits for the same node.
     is_pinned = task.may_return and bool(claimed_keys(view, task))
-    return is_down and is_occupying(task) and not is_desired_up(task) and not is_pinned
+    is_replaced = is_down and is_occupying(task) and not is_desired_up(task)
+    return is_replaced and not is_pinned and not guarded_share(view, task)
 
 
 @edit

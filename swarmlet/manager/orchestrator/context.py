@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -10,7 +10,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
+from swarmlet.api.taskstate import is_desired_up, is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
@@ -91,11 +91,6 @@ class PlanContext:
     def data(self) -> frozenset[str]:
         """The volumes and directories that a new task may write to."""
         return data_of(pb.Task(spec=self.service.spec.task_template))
-
-    def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
-        """Returns the tasks of removed services that are still stopping and have one of the volumes."""
-        users = [task for volume in volumes for task in self.view.tasks.find("volume", volume)]
-        return [t for t in users if is_occupying(t) and self.view.services.get(t.service_id) is None]
 
 
 def _update_config(service: pb.Service) -> pb.UpdateConfig:

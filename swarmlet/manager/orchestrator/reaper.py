@@ -21,6 +21,7 @@ from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, ne
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
 from swarmlet.rules.rejections import Rejections, cause_of
 from swarmlet.store.store import Transaction
@@ -84,7 +85,7 @@ class Reaper:
                 return ReconcilePlan(requeue=until)
         tasks = view.tasks.find("node", node_id) if _is_lost(node) else []
         # A task that nothing has replaced waits for its node however long that takes.
-        lost = (task for task in tasks if node is None or not task.may_return)
+        lost = (task for task in tasks if node is None or not (task.may_return or guarded_share(view, task)))
         return ReconcilePlan([_orphan(task.id, now) for task in lost if not is_terminal(task.status.state)])
 
 

@@ -18,7 +18,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
-from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until
+from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
     is_over,
@@ -29,7 +29,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
 )
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.placement.overlap import exclude_each_other
+from swarmlet.placement.overlap import exclude_each_other, guarded_share
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.convergence.slot_tasks import age_order, may_follow
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
@@ -79,12 +79,16 @@ def _start_when_due(
     if not restart.start_is_due(task, s.now):
         plan.requeue_at(time_of(task.start_after))
         return
-    leftovers = s.leftovers(data_of(task))
-    before = [t for t in (*slot.tasks, *leftovers) if t.id != task.id and is_occupying(t)]
+    earlier = (*slot.tasks, *leftovers(s.view, data_of(task)))
+    before = [t for t in earlier if t.id != task.id and is_occupying(t)]
     if before and task.status.state < pb.TASK_STATE_ASSIGNED:
         # Which tasks it has to wait for depends on its node.
         return
     if beside is not None and task.takes_place_of:
+        return
+    if before and why_held(s.view, task):
+        # This may take days. A task without a node says why it waits, and keeps no room.
+        plan.edits.append(replace(s, task, like=task, is_canary=s.is_held_back))
         return
     if len(before) == 1 and _has_overlapped(s, task, before[0], slot):
         # The old task may have a grace period of hours.
@@ -99,6 +103,9 @@ def _start_when_due(
 def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
     """How long, at least, `task` waits for a predecessor that is still being stopped; None: not at all."""
     is_near = predecessor.node_id == task.node_id
+    is_guarded = all(guarded_share(s.view, each, task.service_id) for each in (task, predecessor))
+    if is_guarded and s.node(predecessor.node_id) is not None:
+        return s.now + STOP_WAIT_MAX
     if s.node_fit(predecessor) is NodeFit.LOST and not is_near:
         return _waits_for_lost(s, task, predecessor)
     grace_ns = grace_period_ns(predecessor)
@@ -133,7 +140,7 @@ def _has_overlapped(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: Slot
         return False
     later = (other for other in slot.tasks if age_order(other) > age_order(stopping))
     has_had_company = any(other.HasField("running_since") for other in later)
-    return has_had_company and not exclude_each_other(task, stopping)
+    return has_had_company and not (exclude_each_other(task, stopping) or guarded_share(s.view, task))
 
 
 def _follow(
@@ -296,7 +303,7 @@ def fill(
         return
     like = stable_for(service, tasks) if is_held_back(service) else None
     data = s.data if like is None else data_of(like)
-    has_to_wait = any(map(is_occupying, tasks)) or bool(s.leftovers(data))
+    has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(s.view, data))
     task = new_task(
         tx, service, slot=number, node_id=node_id, has_to_wait=has_to_wait, like=like, run=run, now=s.now
     )

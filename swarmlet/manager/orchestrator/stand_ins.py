@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.orchestrator.tasks import time_of
-from swarmlet.placement.overlap import HAS_DATA, Act, why_no_overlap
-from swarmlet.store.tables import Tables, slot_key
+from swarmlet.placement.overlap import HAS_DATA, Act, guarded_share, why_no_overlap
+from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.volumes import placement_of
 
 STAND_IN_DELAY = timedelta(seconds=30)
@@ -22,6 +24,32 @@ def absent_tasks(view: Tables, task: pb.Task) -> list[pb.Task]:
     if not view.tasks.count("may_return", task.service_id):
         return []
     return [other for other in view.tasks.find("slot", slot_key(task)) if other.may_return]
+
+
+def leftovers(view: Tables, volumes: Iterable[str]) -> list[pb.Task]:
+    """Returns the tasks of removed services that are still stopping and have one of the volumes."""
+    users = [task for volume in volumes for task in view.tasks.find("volume", volume)]
+    return [t for t in users if is_occupying(t) and view.services.get(t.service_id) is None]
+
+
+def why_held(view: Tables, task: pb.Task) -> str:
+    """Names the node that the task waits for as long as it is down, and the remedy; empty if none."""
+    if not guarded_share(view, task):
+        return ""
+    for old in (*view.tasks.find("slot", slot_key(task)), *leftovers(view, data_of(task))):
+        node = view.nodes.get(old.node_id)
+        if node is None or node.status.state != pb.NODE_STATE_DOWN or not is_occupying(old):
+            continue
+        if data := guarded_share(view, old, task.service_id):
+            name = view.hostname(node.id)
+            demote = (
+                f'"swarmlet node demote {name}" and then ' if node.spec.role == pb.NODE_ROLE_MANAGER else ""
+            )
+            return (
+                f"waits for {name}, which is down and may still write to {data} on a file server. "
+                f'Once that host is off, {demote}"swarmlet node rm {name}" lets it start elsewhere'
+            )
+    return ""
 
 
 def awaited_until(view: Tables, absent: pb.Task, node: pb.Node) -> datetime | None:

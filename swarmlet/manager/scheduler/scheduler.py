@@ -18,7 +18,7 @@ from swarmlet.api.taskcause import set_cause, storable
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.orchestrator.restart import nanoseconds
-from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until
+from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.predecessors import (
@@ -161,6 +161,9 @@ def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
 
 def _wait_for_absent(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
     """Holds a stand-in back while the task that it stands in for is awaited; returns whether that is so."""
+    if waiting := why_held(p.view, task):
+        yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
+        return True
     for absent in absent_tasks(p.view, task):
         node = p.view.nodes.get(absent.node_id)
         if node is None:

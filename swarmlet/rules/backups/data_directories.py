@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.rules.backups.databases import DATABASES, MYSQL, POSTGRES
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_server
-from swarmlet.rules.storage import storages
+from swarmlet.rules.storage import data_mounts
 from swarmlet.rules.volumes import local_mounts
 
 _DEPTH_MAX = 3
@@ -47,23 +47,26 @@ def directory_in(spec: pb.ServiceSpec, volume: str) -> DataDirectory | None:
     return next((each for each in DIRECTORIES if paths.intersection(each.paths)), None)
 
 
-def database_mount(task: pb.TaskSpec, *, is_database: bool = False) -> str:
-    """Returns where the task mounts a volume or path with a database's files; empty if none is known.
+def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.Mount]:
+    """Returns the volumes and paths that are known to have a database's files.
 
-    That is a directory of the official images or PGDATA. For a server, it may be any mount with data.
+    Those are at a directory of the official images or PGDATA. For a server, any mount with data may be it.
     """
     container = task.container_spec
     written = [mount for mount in container.mounts if mount.source and not mount.read_only]
     if not written:
-        return ""
+        return []
     known = [path for each in DIRECTORIES for path in each.paths]
     chosen = [entry.removeprefix("PGDATA=") for entry in container.env if entry.startswith("PGDATA=")]
-    for target in (PurePosixPath(mount.target) for mount in written):
+
+    def has_files(target: PurePosixPath) -> bool:
         has_chosen = any(PurePosixPath(path).is_relative_to(target) for path in chosen)
-        if has_chosen or any(map(target.is_relative_to, known)):
-            return str(target)
+        return has_chosen or any(map(target.is_relative_to, known))
+
+    if found := [mount for mount in written if has_files(PurePosixPath(mount.target))]:
+        return found
     is_server = is_database or starts_server([*container.command, *container.args])
-    return next((each.target for each in storages(task)), "") if is_server else ""
+    return data_mounts(task) if is_server else []
 
 
 def file_patterns(root: str) -> list[str]:

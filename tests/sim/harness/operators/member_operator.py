@@ -32,6 +32,8 @@ from tests.sim.harness.world.volumes import VolumeEngine
 from tests.simulated import Behaviour
 
 STACK = "m"
+SHARE = "/mnt/nas"
+"""Where all hosts have mounted a file server."""
 LATE_CRASH_SECONDS = 25.0
 HARMLESS_CHANGES = (
     "--replicas 4",
@@ -47,6 +49,11 @@ _AT_REST = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROL
 
 class MemberEngine(VolumeEngine):
     """Also knows the images "late", which crashes after 25 s, and "slowstop". "ok" takes 1 s to start."""
+
+    async def describe(self) -> pb.NodeDescription:
+        description = await super().describe()
+        description.volumes.shared_mounts.append(SHARE)
+        return description
 
     def _behaviour_of_image(self, task: pb.Task) -> Behaviour:
         match task.spec.container_spec.image.partition(":")[0]:

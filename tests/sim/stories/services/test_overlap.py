@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from swarmlet.api import pb
-from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.operators.member_operator import SHARE, on_workers
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour
 
@@ -19,6 +19,8 @@ NAMED = "--hostname db{{.Task.Slot}}"
 VOLUME = "--mount source=data{{.Task.Slot}},target=/data"
 PATH = "--mount type=bind,source=/srv/data,target=/data"
 POSTGRES = "--mount type=bind,source=/srv/data,target=/var/lib/postgresql/data"
+ON_SHARE = f"--mount type=bind,source={SHARE}/db,target=/var/lib/postgresql/data"
+NFS = "--mount source=db,volume-opt=type=nfs,volume-opt=o=addr=nas,volume-opt=device=:/db"
 KINDS = {
     "several replicas": [SEVERAL],
     "one replica": ["", "--update-order stop-first --constraint node.role==worker"],
@@ -26,11 +28,17 @@ KINDS = {
     "the slot in its hostname": [f"{SEVERAL} {NAMED}", NAMED],
     "the same, `start-first`": [f"{SEVERAL} {NAMED} {FIRST}"],
     "an unpinned volume or bind mount": [f"{SEVERAL} {VOLUME}", PATH],
-    "a bind mount, `start-first`": [f"{PATH} {FIRST}", f"{POSTGRES} {FIRST} --single-writer=false"],
+    "a bind mount, `start-first`": [f"{PATH} {FIRST}", f"{ON_SHARE} {FIRST} --single-writer=false"],
     "a database or `--single-writer`, in either order": [
         f"{POSTGRES} {FIRST}",
         f"{PATH} {FIRST} --single-writer",
         f"{SEVERAL} {VOLUME} {FIRST} --single-writer --pin-volumes=false",
+        f"{POSTGRES} {NFS},target=/backups",
+    ],
+    "the same, on a file server": [
+        f"{ON_SHARE} {FIRST} --pin-volumes",
+        f"{NFS},target=/var/lib/mysql --sticky-volumes --sticky-wait 10s",
+        f"{NFS},target=/data {FIRST} --single-writer",
     ],
     "data with `--pin-volumes=false`": [f"{SEVERAL} {VOLUME} --pin-volumes=false"],
     "a pinned volume, in either order": [f"{VOLUME} --pin-volumes", f"{VOLUME} --pin-volumes {FIRST}"],
@@ -134,6 +142,46 @@ async def test_a_node_that_is_down(operator):
     assert before <= running_ids(operator) and not (has_stand_in and (5 < waited < 30 or waited > 35))
     outcome = "stays" if not has_stand_in else "overlaps" if waited <= 5 else "overlaps after 30 s"
     assert outcome == operator.case["expected"]
+
+
+async def lose_w0(operator, *lines):
+    """Cuts w0 off, whose tasks go on, and runs the commands before the managers have noticed."""
+    operator.count_from_now()
+    operator.world.cut_off("w0", ["m0"])
+    for line in lines:
+        await operator.run("node update --availability pause w0")
+        assert (await operator.run(line)).status == 0
+    await asyncio.sleep(200)
+
+
+@story(
+    on_workers,
+    {"flags": ON_SHARE, "lines": []},
+    {"flags": ON_SHARE, "lines": ["service update -d --no-resolve-image --image ok:2 app"]},
+    {"flags": ON_SHARE, "lines": ["service scale -d app=0", "service scale -d app=1"]},
+    {"flags": ON_SHARE, "lines": ["service rm app", f"{CREATE} --name app {ON_SHARE} ok:1"]},
+)
+async def test_a_database_on_a_file_server_says_what_it_waits_for_and_starts_once_that_is_removed(operator):
+    await create_on_w0(operator)
+
+    await lose_w0(operator, *operator.case["lines"])
+
+    assert operator.most_of_one == 1
+    shown = (await operator.run("service ps --no-trunc app")).stdout
+    assert 'on a file server. Once that host is off, "swarmlet node rm w0" lets it start' in shown
+    operator.world.hosts["w0"].engine.task(*running_ids(operator)).end(1)
+    assert (await operator.run("node rm w0")).status == 0
+    assert await operator.world.until(lambda: operator.running(), 30)
+
+
+@story(on_workers, {"flags": ON_SHARE})
+async def test_a_database_that_waits_for_its_node_starts_when_it_may_have_two_writers(operator):
+    await create_on_w0(operator)
+    await lose_w0(operator)
+
+    assert (await operator.run("service update --single-writer=false app")).status == 0
+
+    assert len(running_ids(operator)) == 2
 
 
 @story(on_workers, {"flags": f"{POSTGRES} {FIRST} --secret key"})

@@ -8,6 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
+from swarmlet.manager.orchestrator.stand_ins import leftovers
 from swarmlet.manager.orchestrator.tasks import NodeFit
 from swarmlet.rules.convergence.slot_tasks import is_given_up
 from tests.builders import (
@@ -129,7 +130,7 @@ def test_only_tasks_of_removed_services_that_still_occupy_a_node_are_left_on_a_v
     stopping = a_task(removed, 1, RUNNING, REMOVE, "a")
     context = context_of(service, stopping, a_task(removed, 2, PENDING), a_task(service, node_id="a"))
 
-    assert [task.id for task in context.leftovers(context.data)] == [stopping.id]
+    assert [task.id for task in leftovers(context.view, context.data)] == [stopping.id]
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])

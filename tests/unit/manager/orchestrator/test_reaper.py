@@ -283,6 +283,17 @@ def test_an_orphan_loses_its_addresses_and_says_if_its_node_was_removed(nodes, e
 
 
 @pytest.mark.parametrize(("nodes", "state"), [([DOWN], RUNNING), ([], ORPHANED)])
+def test_a_database_on_a_file_server_is_given_up_only_with_its_node(nodes, state):
+    task = merged(TASK, shared_paths=["/mnt/db"])
+    task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_BIND, source="/mnt/db", target="/data/db")
+    store = make_store(*nodes, task)
+
+    effects_of_edits(store, after_a_day(store))
+
+    assert store.view.tasks.get(task.id).status.state == state
+
+
+@pytest.mark.parametrize(("nodes", "state"), [([DOWN], RUNNING), ([], ORPHANED)])
 def test_a_task_that_may_return_waits_until_its_node_is_removed(nodes, state):
     store = make_store(*nodes, MAY_RETURN)
 
