@@ -34,7 +34,6 @@ from swarmlet.control.resources.revisions import (
     with_present_safeguards,
 )
 from swarmlet.control.resources.routes import interruption_warnings
-from swarmlet.control.resources.task_warnings import task_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation import backups
@@ -52,7 +51,7 @@ from swarmlet.control.validation.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
-from swarmlet.control.validation.unrunnable import check_runnable
+from swarmlet.control.validation.unrunnable import check_runnable, unrunnable_warnings
 from swarmlet.rules.constraints import constraint_warnings
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
@@ -213,7 +212,7 @@ class Services(ControlBase):
             *lan_warnings(self.store.view, spec),
             *interruption_warnings(self.store.view, spec),
             *option_warnings(spec),
-            *task_warnings(self.store.view, spec, before),
+            *unrunnable_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]

@@ -1,12 +1,15 @@
-"""What a change of specs ends or confuses, wherever the tasks run: backups, sent files, names on networks."""
+"""What a change of specs ends, misses or confuses: backups, sent files, stop settings, names on networks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from swarmlet.api import pb
+from swarmlet.api.features import STOP_SETTINGS_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.losses.change import ProposedChange
+from swarmlet.rules.stop_settings import stop_warnings
 from swarmlet.rules.storage import Storage
 from swarmlet.store.tables import Tables
 
@@ -19,6 +22,7 @@ def of_settings(change: ProposedChange) -> Iterator[pb.Loss]:
         current = change.view.services.by_name(spec.name)
         if current is not None:
             yield from _ended_backup(current.spec, spec)
+            yield from _late_stop_settings(change.view, current, spec)
         if former := current or change.renamed.get(spec.name):
             yield from _unsent_files(former.spec, spec)
         yield from _shared_names(change, spec, current)
@@ -28,6 +32,15 @@ def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Itera
     if before.HasField("backup") and (after is None or not after.HasField("backup")):
         text = f"the backups of service {before.name} end"
         yield pb.Loss(kind=pb.LOSS_KIND_BACKUP_ENDS, service=before.name, text=text)
+
+
+def _late_stop_settings(view: Tables, current: pb.Service, spec: pb.ServiceSpec) -> Iterator[pb.Loss]:
+    old, new = (each.task_template.container_spec for each in (current.spec, spec))
+    if node_ids := {task.node_id for task in view.tasks.find("service", current.id) if is_occupying(task)}:
+        nodes = (node.description for node in filter(None, map(view.nodes.get, node_ids)))
+        older = (node.hostname for node in nodes if node.feature_level < STOP_SETTINGS_LEVEL)
+        for text in stop_warnings(old, new, older):
+            yield pb.Loss(kind=pb.LOSS_KIND_RISK, service=spec.name, text=f"service {spec.name}: {text}")
 
 
 def _unsent_files(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Iterator[pb.Loss]:

@@ -6,11 +6,13 @@ import asyncio
 import re
 import sys
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import yaml
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
+from swarmlet.cli import attention
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour
@@ -109,6 +111,22 @@ async def test_a_new_signal_reaches_the_old_tasks_only_if_they_run_the_same_prog
 
     assert (signal_for(first), signal_for(second)) == ("SIGINT", "")
     assert "the new stop signal is for the new tasks: those that run now still get SIGINT" in said
+
+
+@story(swarm, stop_seconds=0.0)
+async def test_a_user_is_told_of_late_stop_settings_before_the_service_changes(operator):
+    await succeeds(operator, f"{CREATE} ok:1")
+    images = {}
+
+    def note_image(warnings, _prefix):
+        (service,) = operator.services()
+        images.update(dict.fromkeys(warnings, service.spec.task_template.container_spec.image))
+
+    with mock.patch.object(attention, "warn_first", note_image):
+        said = await succeeds(operator, f"{UPDATE} --stop-signal SIGQUIT --image ok:2 db")
+
+    assert [image for text, image in images.items() if "stop signal" in text] == ["ok:1"]
+    assert "stop signal" not in said
 
 
 # ---- services without a fixed number of replicas
