@@ -18,7 +18,7 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
-from swarmlet.api.errors import Conflict, InvalidArgument, NotFound, SwarmletError
+from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import ControlInterface
@@ -28,9 +28,11 @@ from swarmlet.dashboard.dependencies import until_ended
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
+from swarmlet.placement.overlap import rebalance_warnings
 from swarmlet.registry.pinning import PinnedImage
 from swarmlet.rules.losses import describe_loss
 from swarmlet.rules.scaling import set_replicas
+from swarmlet.stack.history import removal_order
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.rollback import plan_rollback, rollback_target
 
@@ -198,6 +200,14 @@ async def _restart(requested: ActionRequest) -> Warnings:
     return await _changed(requested, edit)
 
 
+async def _rebalance(requested: ActionRequest) -> Warnings:
+    def announce(spec: pb.ServiceSpec) -> None:
+        if requested.body.get("askFirst") is True and (warnings := rebalance_warnings([spec])):
+            raise _Unconfirmed(*warnings)
+
+    return await _changed(requested, announce, rebalance=True)
+
+
 # ---- nodes
 
 
@@ -240,7 +250,7 @@ def _removing(kind: str) -> Action:
 
 
 async def _remove_stack(requested: ActionRequest) -> Warnings:
-    """Removes the stack, except networks that tasks are still on when `until_ended` gives up."""
+    """Removes the stack, each service before those it depends on. Networks that tasks are still on stay."""
     stack, control = text_in(requested.body, "id"), requested.control
     filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
     found = {
@@ -252,6 +262,14 @@ async def _remove_stack(requested: ActionRequest) -> Warnings:
     await requested.check_losses(removed_service_ids=[service.id for service in found["service"]])
     warnings = []
     async with recorded(control, stack, "rm") as cluster:
+        *dependents, found["service"] = await removal_order(cluster, stack, found["service"])
+        for group in dependents:
+            for service in group:
+                await cluster("remove_service", service_id=service.id)
+            if late := await until_ended(control, [service.id for service in group]):
+                raise FailedPrecondition(
+                    f"{', '.join(late)} did not end in time: remove the stack again later"
+                )
         for kind, objects in found.items():
             if kind == "network" and objects and found["service"]:
                 await until_ended(control, [service.id for service in found["service"]])
@@ -283,7 +301,7 @@ ACTIONS: Final[Mapping[str, Action]] = {
     "service restart": _restart,
     "service rollback": _roll_back,
     "service promote": partial(_changed, promote=True),
-    "service rebalance": partial(_changed, rebalance=True),
+    "service rebalance": _rebalance,
     "service rm": _removing("service"),
     "node update": _update_node,
     "node rm": _removing("node"),

@@ -14,12 +14,13 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.interface import ControlInterface
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS, Convergence, GaveUp, NotConverged
+from swarmlet.rules.convergence.slot_tasks import grace_of
 from swarmlet.rules.convergence.timeout import WAIT_SECONDS_DEFAULT, WaitTimeout
 from swarmlet.util.task_set import cancel, first_of
 
 WAIT_TIMEOUT_SECONDS: Final = WAIT_SECONDS_DEFAULT
 ENDING_TIMEOUT_SECONDS: Final = 30.0
-"""How long the tasks of removed services are waited for."""
+"""How long the tasks of removed services are waited for, beyond their grace period."""
 
 
 class PageProgress:
@@ -86,20 +87,32 @@ class PageProgress:
         return task if task is not None and task.done() else None
 
 
-async def until_ended(control: ControlInterface, service_ids: list[str]) -> None:
-    """Returns when no task of the removed services is left, or after ENDING_TIMEOUT_SECONDS."""
-    tasks: set[str] = set()
-    request = pb.WatchRequest(kinds=["task"], service_ids=service_ids)
+async def until_ended(control: ControlInterface, service_ids: list[str]) -> list[str]:
+    """Waits for the tasks of removed services, except on nodes that are down. Names those that are late."""
+    nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
+    down = {node.id for node in nodes if node.status.state == pb.NODE_STATE_DOWN}
+    tasks: dict[str, pb.Task] = {}
+    request, began = (
+        pb.WatchRequest(kinds=["task"], service_ids=service_ids),
+        asyncio.get_running_loop().time(),
+    )
     with suppress(TimeoutError, SwarmletError):
-        async with asyncio.timeout(ENDING_TIMEOUT_SECONDS), aclosing(control.watch(request)) as responses:
+        async with (
+            asyncio.timeout(ENDING_TIMEOUT_SECONDS) as timeout,
+            aclosing(control.watch(request)) as responses,
+        ):
             async for response in responses:
                 if response.snapshot:
                     tasks.clear()
                 for event in response.events:
-                    is_gone = event.kind == pb.CHANGE_KIND_DELETE
-                    (tasks.discard if is_gone else tasks.add)(event.object.task.id)
+                    task = event.object.task
+                    tasks[task.id] = task
+                    if event.kind == pb.CHANGE_KIND_DELETE or task.node_id in down:
+                        del tasks[task.id]
                 if not tasks:
-                    return
+                    break
+                timeout.reschedule(began + max(map(grace_of, tasks.values())) + ENDING_TIMEOUT_SECONDS)
+    return sorted(task.name for task in tasks.values())
 
 
 async def until_up(

@@ -8,6 +8,7 @@ The manual prints the result as a table, in docs/reference/services.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum, auto
 
 from swarmlet.api import pb
@@ -69,6 +70,22 @@ def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:
     if allows_no_stop and why_no_overlap(view, spec, task, Act.MOVE):
         return "it would have to stop first, and no replica may be missing"
     return ""
+
+
+def rebalance_warnings(specs: Iterable[pb.ServiceSpec]) -> list[str]:
+    """Names the services that a move would interrupt."""
+
+    def is_interrupted(spec: pb.ServiceSpec) -> bool:
+        # By the spec alone: the swarm's state may only keep further services where they are.
+        view, task = Tables(), pb.Task(spec=spec.task_template)
+        return bool(why_no_overlap(view, spec, task, Act.MOVE)) and not why_stays(view, spec, task)
+
+    names = sorted(each.name for each in specs if each.mode.replicated.replicas == 1 and is_interrupted(each))
+    warning = (
+        f"a service with one replica stops for a moment if it is moved: {', '.join(names)}. To avoid "
+        "that, rebalance only other services, or use --update-order start-first for those that may run twice"
+    )
+    return [warning] if names else []
 
 
 def guarded_share(view: Tables, task: pb.Task, service_id: str = "") -> str:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
 from swarmlet.api import pb
-from swarmlet.api.errors import NotFound
+from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
@@ -124,6 +125,25 @@ def needed_services(histories: Histories, stack: str) -> dict[str, set[str]]:
     return {
         name: {names[need] for need in needs[key] if need in names} - {name} for key, name in names.items()
     }
+
+
+async def removal_order(
+    cluster: Cluster, stack: str, services: Sequence[pb.Service]
+) -> list[list[pb.Service]]:
+    """Sorts the stack's services into at least one group. Each has to end before the next is removed."""
+    needs: Mapping[str, set[str]] = {}
+    if len(services) > 1:
+        # Managers without a history know no dependencies.
+        with suppress(SwarmletError):
+            needs = needed_services(await read_histories(cluster, stack), stack)
+    groups, rest = [], list(services)
+    while True:
+        needed = {need for service in rest for need in needs.get(service.spec.name, ())}
+        first = [service for service in rest if service.spec.name not in needed]
+        if len(first) in (0, len(rest)):
+            return [*groups, rest]
+        groups.append(first)
+        rest = [service for service in rest if service.spec.name in needed]
 
 
 def _all_needs(roles: Iterable[pb.Deployment]) -> dict[str, set[str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import pytest
 import structlog
@@ -12,6 +13,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Overtaken
 from swarmlet.api.features import WORK_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.audit import AuthoredControl
+from swarmlet.dashboard import dependencies
 from swarmlet.registry import pinning
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_cluster, a_network, a_node, a_service, a_task
@@ -127,6 +130,54 @@ async def test_a_stack_is_removed_with_all_that_is_its_own() -> None:
         assert (await pages.act("stack rm", id="shop"))[0] == 404
 
         assert [service.spec.name for service in pages.desk.store.view.services] == ["web"]
+
+
+async def test_a_rebalance_says_beforehand_that_a_single_replica_stops():
+    async with the_pages(a_service("beat"), a_service("web", replicas=2)) as pages:
+        await pages.log_in(**OPERATOR)
+
+        _, single = await pages.act("service rebalance", id="beat", askFirst=True)
+        _, several = await pages.act("service rebalance", id="web", askFirst=True)
+
+        assert "stops for a moment if it is moved: beat." in single["losses"][0] and "losses" not in several
+        requested = [the_service(pages, name).HasField("rebalance_asked") for name in ("beat", "web")]
+        assert requested == [False, True]
+
+
+@asynccontextmanager
+async def a_shop(node_state=pb.NODE_STATE_READY):
+    """Yields the pages of a stack whose web depends on db, and the task of web."""
+    node = a_node("one", state=node_state)
+    async with the_pages(a_cluster(feature_level=WORK_LEVEL), node) as pages:
+        await pages.log_in(**OPERATOR)
+        control = AuthoredControl(pages.desk.control, pb.Author(name="ann"))
+        for key, needs in (("db", []), ("web", ["db"])):
+            spec = a_service(f"shop_{key}").spec
+            spec.labels[STACK_LABEL] = "shop"
+            spec.task_template.container_spec.stop_grace_period_ns = 0
+            role = pb.Deployment(id="1", stack="shop", key=key, needs=needs)
+            await control.create_service(pb.CreateServiceRequest(spec=spec, deployment=role))
+        task = a_task(the_service(pages, "shop_web"), node_id=node.id)
+        await pages.desk.store.update(lambda transaction: transaction.create(task))
+        yield pages, task
+
+
+async def test_a_service_of_a_stack_is_removed_once_those_that_depend_on_it_have_ended(monkeypatch):
+    monkeypatch.setattr(dependencies, "ENDING_TIMEOUT_SECONDS", 0.1)
+    async with a_shop() as (pages, task):
+        store = pages.desk.store
+
+        status, refusal = await pages.act("stack rm", id="shop")
+
+        assert status >= 400 and "shop_web.1 did not end in time" in refusal["error"]
+        assert [service.spec.name for service in store.view.services] == ["shop_db"]
+        await store.update(lambda transaction: transaction.delete(pb.Task, task.id))
+        assert await pages.act("stack rm", id="shop") == (200, {"warnings": []})
+
+
+async def test_the_removal_of_a_stack_does_not_wait_for_a_node_that_is_down():
+    async with a_shop(pb.NODE_STATE_DOWN) as (pages, _):
+        assert await asyncio.wait_for(pages.act("stack rm", id="shop"), 10) == (200, {"warnings": []})
 
 
 async def test_a_removal_overtakes_a_command_on_the_same_stack() -> None:

@@ -55,21 +55,10 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
 def _announce_stops(services: Sequence[pb.Service]) -> None:
     """Names the services that a move would interrupt. Raises CliError if a user at a terminal declines."""
     from swarmlet.cli.losses import Warnings
-    from swarmlet.placement.overlap import Act, why_no_overlap, why_stays
-    from swarmlet.store.tables import Tables
+    from swarmlet.placement.overlap import rebalance_warnings
 
-    def is_interrupted(spec: pb.ServiceSpec) -> bool:
-        # By the spec alone: the swarm's state may only keep further services where they are.
-        view, task = Tables(), pb.Task(spec=spec.task_template)
-        return bool(why_no_overlap(view, spec, task, Act.MOVE)) and not why_stays(view, spec, task)
-
-    single = (each.spec for each in services if each.spec.mode.replicated.replicas == 1)
-    if names := sorted(spec.name for spec in single if is_interrupted(spec)):
-        text = (
-            f"a service with one replica stops for a moment if it is moved: {', '.join(names)}. To avoid "
-            "that, name only other services, or use --update-order start-first for those that may run twice"
-        )
-        Warnings().give([text], asks=True)
+    if warnings := rebalance_warnings(each.spec for each in services):
+        Warnings().give(warnings, asks=True)
 
 
 def _wait(client: Client, requested: Sequence[pb.Service]) -> list[str]:

@@ -5,13 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import suppress
 from typing import Any
 
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_to_run, needs_no_service
 from swarmlet.cli.client import Client
 from swarmlet.cli.errors import CliError, fail_with
@@ -25,7 +23,7 @@ from swarmlet.cli.work import Work, is_overtaken
 from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.rules.convergence.timeout import WaitTimeout
 from swarmlet.rules.stop_settings import grace_period_ns
-from swarmlet.stack.history import needed_services, read_histories
+from swarmlet.stack.history import removal_order
 from swarmlet.util.plurals import counted
 
 
@@ -91,18 +89,10 @@ def _remove_dependents(
     client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
 ) -> Sequence[pb.Service]:
     """Removes services in the reverse order of their dependencies, but for the last, which it returns."""
-    needs: Mapping[str, AbstractSet[str]] = {}
-    if len(services) > 1:
-        # Managers without a history know no dependencies.
-        with suppress(CliError, SwarmletError):
-            needs = needed_services(result_of(read_histories(cluster_of(client), stack)), stack)
-    while True:
-        needed = {need for service in services for need in needs.get(service.spec.name, ())}
-        first = [service for service in services if service.spec.name not in needed]
-        if len(first) in (0, len(services)):
-            return services
-        _remove_and_wait(client, stack, first, timeout)
-        services = [service for service in services if service.spec.name in needed]
+    *dependents, last = result_of(removal_order(cluster_of(client), stack, services))
+    for group in dependents:
+        _remove_and_wait(client, stack, group, timeout)
+    return last
 
 
 def _remove_and_wait(
