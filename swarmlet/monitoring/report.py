@@ -36,7 +36,7 @@ async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
     return pb.ListProblemsResponse(
         problems=map(_message, view_model.problems),
         is_current=is_current,
-        under_way=view_model.work.under_way(now),
+        under_way=view_model.under_way(now),
         **view_model.totals()._asdict(),
     )
 

@@ -1,22 +1,22 @@
-"""How far each rolling update is: its old, new and healthy tasks, and what it waits for.
+"""Keeps the slots of each service, and shows of each rolling update its tasks and what it waits for.
 
-Whether a task is old is decided by the orchestrator's own rule, `Revision`, and what it waits for by
-`rules.convergence.waits`.
+`rules.convergence` says how a slot stands and what it waits for, and `Revision` whether a task is old.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
 from typing import Final
 from weakref import WeakValueDictionary
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.monitoring.problems.detection import FAILED, WAITS_MAX, TaskWait, is_wanted, slot_of
+from swarmlet.api.taskstate import is_desired, is_running
+from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait, failed_tasks, since_of
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.convergence.slot_tasks import is_awaited
-from swarmlet.rules.convergence.waits import is_stopping, stopping_tasks, wait_of
+from swarmlet.rules.convergence.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
+from swarmlet.rules.convergence.waits import stopping_tasks, wait_of
 from swarmlet.rules.revision import Revision
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
@@ -35,21 +35,21 @@ class _Specs:
 
 
 class Rollouts:
-    """Keeps the specs that rows leave out. Call `apply` with every event."""
+    """Keeps what rows leave out. Call `apply` with every event."""
 
     def __init__(self) -> None:
         self._services: dict[str, pb.Service] = {}
         self._nodes: dict[str, pb.Node] = {}
         self._specs: dict[str, _Specs] = {}
         """By task id."""
-        self._changing: dict[str, dict[str, pb.Task]] = {}
-        """By service and id: the tasks that are yet to start or to stop."""
+        self._slots: dict[str, dict[tuple[int, Key], SlotTasks]] = {}
+        """By service, and by a job's run and the slot."""
         self._shared: WeakValueDictionary[bytes, _Specs] = WeakValueDictionary()
 
     def apply(self, event: pb.WatchEvent) -> None:
         kind, stored = event.object.WhichOneof("object"), event.object
-        if kind == "task":
-            self._note_progress(stored.task, is_gone=event.kind == pb.CHANGE_KIND_DELETE)
+        if kind == "task" and not stored.task.one_off:
+            self._note_task(stored.task, is_gone=event.kind == pb.CHANGE_KIND_DELETE)
         if event.kind == pb.CHANGE_KIND_DELETE:
             self._services.pop(stored.service.id, None)
             self._nodes.pop(stored.node.id, None)
@@ -66,19 +66,27 @@ class Rollouts:
                 shared = self._shared[encoded] = _Specs(encoded)
             self._specs[stored.task.id] = shared
 
-    def _note_progress(self, task: pb.Task, *, is_gone: bool) -> None:
-        changing = self._changing.setdefault(task.service_id, {})
-        changing.pop(task.id, None)
-        if not (is_gone or task.one_off) and (is_awaited(task) or is_stopping(task)):
-            changing[task.id] = deepcopy(task)
-            changing[task.id].ClearField("spec")
-        if not changing:
-            del self._changing[task.service_id]
+    def _note_task(self, task: pb.Task, *, is_gone: bool) -> None:
+        slots = self._slots.setdefault(task.service_id, {})
+        key = (task.job_iteration.index, slot_of(task))
+        tasks = [each for each in slots[key].tasks if each.id != task.id] if key in slots else []
+        if not is_gone:
+            tasks.append(deepcopy(task) if is_awaited(task) else _without_spec(task))
+        if tasks:
+            slots[key] = SlotTasks(tasks)
+        else:
+            slots.pop(key, None)
+        if not slots:
+            del self._slots[task.service_id]
+
+    def slots(self, service_id: str) -> Collection[SlotTasks]:
+        return self._slots.get(service_id, {}).values()
 
     def waits(self, service_id: str) -> list[TaskWait]:
         """Returns what the service's tasks wait for, the oldest first."""
-        tasks = sorted(self._changing.get(service_id, {}).values(), key=_age)
-        stopping = stopping_tasks(tasks)
+        awaited = [(slot.awaited, slot) for slot in self.slots(service_id) if slot.awaited is not None]
+        stopping = stopping_tasks(task for _, slot in awaited for task in slot.tasks)
+        tasks = sorted((task for task, _ in awaited), key=_age)
         found = ((task, wait_of(task, stopping, self._hostname)) for task in tasks)
         return [
             TaskWait(task.id, wait.sentence(_name(task)), wait) for task, wait in found if wait is not None
@@ -107,20 +115,25 @@ class Rollouts:
             found[task["id"]] = OLD if verdicts[key] else NEW
         return found
 
-    def progress(self, service: Row, tasks: Collection[Row]) -> Row:
-        """Returns what the page shows of an update under way. The tasks have their `revision`."""
-        # What a lost node has last reported is not known to run.
-        old = [t for t in tasks if t.get("revision") == OLD and t["state"] == "running" and "lostAt" not in t]
-        tried = [task for task in tasks if task.get("revision") == NEW]
-        new = [task for task in tried if is_wanted(task) and task["state"] not in FAILED]
-        failed = [t for t in tried if t["state"] in FAILED and t["since"] >= service["update"]["started"]]
+    def progress(self, service: Row, revisions: Mapping[str, str]) -> Row:
+        """Returns what the page shows of an update under way."""
+
+        def is_old(task: pb.Task) -> bool:
+            return revisions[task.id] == OLD
+
+        slots, started = self.slots(service["id"]), service["update"]["started"]
+        running = (t for slot in slots for t in slot.tasks if t.status.state == pb.TASK_STATE_RUNNING)
+        new = [task for slot in slots for task in slot.current if is_desired(task) and not is_old(task)]
+        failed = (task for slot in slots for task in failed_tasks(slot) if not is_old(task))
+        progress = (SlotTasks(slot.tasks, is_old).progress() for slot in slots)
         spec, waits = self._services[service["id"]].spec, self.waits(service["id"])
         return {
-            "old": len(old),
+            # What a lost node has last reported is not known to run.
+            "old": sum(is_old(task) and not task.HasField("node_lost_at") for task in running),
             "new": len(new),
-            "healthy": sum(task["state"] == "running" for task in new),
-            "failed": len(failed),
-            "waits": list(_waits(service, spec, old, new, waits)),
+            "healthy": sum(map(is_running, new)),
+            "failed": sum(since_of(task) >= started for task in failed),
+            "waits": list(_waits(service, spec, new, waits, progress)),
         }
 
 
@@ -129,7 +142,11 @@ def is_under_way(service: Row) -> bool:
 
 
 def _waits(
-    service: Row, spec: pb.ServiceSpec, old: list[Row], new: list[Row], waits: list[TaskWait]
+    service: Row,
+    spec: pb.ServiceSpec,
+    new: list[pb.Task],
+    waits: list[TaskWait],
+    progress: Iterable[Progress],
 ) -> Iterator[str]:
     """Yields a sentence for each thing that the update waits for."""
     update = service["update"]
@@ -140,7 +157,7 @@ def _waits(
         yield update["message"]
         return
     # The new tasks that a budget holds back are ready, and wait for nothing else.
-    awaited = {task["id"] for task in new if task["state"] != "ready" or not service["budgetWait"]}
+    awaited = {t.id for t in new if t.status.state != pb.TASK_STATE_READY or not service["budgetWait"]}
     starting = [each.sentence for each in waits if each.task_id in awaited]
     yield from starting[:WAITS_MAX]
     if len(starting) > WAITS_MAX:
@@ -148,8 +165,7 @@ def _waits(
     if starting or service["budgetWait"]:
         return
     config = spec.rollback_config if update["state"] == "rollback_started" else spec.update_config
-    replaced = {slot_of(task) for task in new}
-    has_next = update["stage"] != "canary" and not set(map(slot_of, old)) <= replaced
+    has_next = update["stage"] != "canary" and Progress.OUTDATED in progress
     if has_next and config.delay_ns:
         yield f"The next task follows after a delay of {format_duration(config.delay_ns)}."
     elif has_next:
@@ -157,6 +173,16 @@ def _waits(
     else:
         monitor_ns = config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS
         yield f"The new tasks must keep running for {format_duration(monitor_ns)}."
+
+
+def _without_spec(task: pb.Task) -> pb.Task:
+    """Returns a small copy that still shows how its slot stands: there are thousands of tasks."""
+    copy = deepcopy(task)
+    for name in ("spec", "service_labels", "networks_attachments"):
+        copy.ClearField(name)
+    copy.spec.restart_policy.CopyFrom(task.spec.restart_policy)
+    # A message does not free the memory of cleared fields.
+    return pb.Task.FromString(copy.SerializeToString())
 
 
 def _age(task: pb.Task) -> tuple[int, int]:

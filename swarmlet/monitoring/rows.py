@@ -14,19 +14,16 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskcause import cause_of
-from swarmlet.api.taskstate import in_state_since, is_periodic_run, is_server
+from swarmlet.api.taskstate import in_state_since
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
-from swarmlet.rules.convergence.slot_tasks import is_done
 from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.departure import down_cause, is_silent
 from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
-from swarmlet.rules.storage import path_names
 from swarmlet.rules.volumes import describe_mark, volume_names
 from swarmlet.store.volumes import ignores_claims
 
@@ -209,23 +206,15 @@ def task_row(task: pb.Task) -> Row:
         "version": task.spec_version.index,
         "error": status.err,
         "message": status.message if status.err else "",
-        "waitsFor": "" if task.node_id else status.pending_reason,
-        "inactiveNode": "" if task.node_id else cause_of(status).inactive_node,
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
         "exit": status.container_status.exit_code,
-        "interrupted": status.interrupted,
         "restarts": task.restarts,
         "lostAt": seconds(task.node_lost_at),
         "movesFrom": task.moves_from,
         "oneOff": word_of(pb.OneOff, task.one_off),
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
-        # The clients of a server miss it, however it has ended.
-        "done": is_done(task) and not is_server(task),
-        "period": task.spec.restart_policy.delay_ns / 1e9 if is_periodic_run(task) else 0,
     }
-    if paths := path_names(task):
-        row["paths"] = paths
     if task.left_volumes_on:
         row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])
     if task.HasField("job_iteration"):

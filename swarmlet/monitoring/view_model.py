@@ -183,9 +183,23 @@ class ViewModel:
             running_tasks=sum(health.running for health in counted),
         )
 
+    def under_way(self, now: float) -> list[str]:
+        """Describes what is neither at rest nor a problem, as of the last `changes`."""
+        silent = (node["name"] for node in self._rows["node"].values() if node["state"] != "ready")
+        return [
+            *self.work.under_way(now),
+            *(f"the wait for node {name}, which has not responded yet" for name in sorted(silent)),
+            *sorted(filter(None, map(self._activity, self._rows["service"].values()))),
+        ]
+
+    def _activity(self, service: Row) -> str:
+        is_job = service["iteration"] is not None
+        return "" if is_job else problems.describe_activity(service, self._health[service["id"]])
+
     def _with_health(self, service_id: str) -> Row:
-        row = {**self._rows["service"][service_id], **self._health[service_id].row()}
-        return {**row, "rollout": self._progress.get(service_id)}
+        service = self._rows["service"][service_id]
+        row = {**service, **self._health[service_id].row()}
+        return {**row, "rollout": self._progress.get(service_id), "activity": self._activity(service)}
 
     def _evaluate_rollout(self, service: Row) -> None:
         """Marks the tasks as old or new while an update is under way, and counts them."""
@@ -199,14 +213,15 @@ class ViewModel:
                 self._write("task", task)
                 self._changed["task"].add(task["id"])
         if is_under_way(service):
-            self._progress[service["id"]] = self._rollouts.progress(service, tasks)
+            self._progress[service["id"]] = self._rollouts.progress(service, revisions)
 
     def _evaluate_service(
         self, service: Row, now: float, moved: Mapping[str, float], holders: Holders
     ) -> None:
         service_id = service["id"]
         tasks = self._tasks_of.get(service_id, {}).values()
-        health = problems.health_of(service, tasks, now, moved)
+        slots = self._rollouts.slots(service_id)
+        health = problems.health_of(service, slots, now, moved)
         if health != self._health.get(service_id):
             self._health[service_id] = health
             self._changed["service"].add(service_id)
@@ -216,12 +231,12 @@ class ViewModel:
             found = problems.service_problem(service, health, now, self._rollouts.waits(service_id))
             found = with_closed_ports(found, service, tasks)
         else:
-            found = job_problem(service, health, tasks, now)
+            found = job_problem(service, health, slots, now)
         before = self._service_problems.pop(service_id, None)
         if found is not None:
             # What fails again and again does so since the first time.
             since = found.since if before is None else min(before.since, found.since)
-            found = with_suspects(found, service, tasks, holders, now)
+            found = with_suspects(found, service, slots, holders, now)
             self._service_problems[service_id] = replace(found, since=since)
 
     def _all_problems(self, now: float) -> list[Problem]:

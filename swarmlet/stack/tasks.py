@@ -15,7 +15,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import Key, age_order, has_failed, is_given_up, slot_of
+from swarmlet.rules.convergence.slot_tasks import Key, Phase, group_slots, slot_of
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import Revision, has_gates, is_rotation, revision_digest
@@ -94,9 +94,8 @@ def has_failed_permanently(service: pb.Service, tasks: Iterable[pb.Task]) -> boo
     """Whether a job, or a service that runs once, has a task that has failed and is not restarted."""
     if schedule_of(service.spec.mode) is not None:
         return False
-    run = [t for t in tasks if not t.one_off and t.job_iteration == service.job_status.job_iteration]
-    slots = _taken_slots(run, Revision(service, lambda _: None)).values()
-    return any(not is_desired_up(task) and has_failed(task) for task in slots)
+    run = (task for task in tasks if task.job_iteration == service.job_status.job_iteration)
+    return any(slot.phase is Phase.GIVEN_UP for slot in group_slots(run))
 
 
 def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
@@ -117,15 +116,8 @@ def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.Va
 
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
     """Maps each occupied slot to its task: one that fits the new spec, or the last of an ended slot."""
-
-    def rank(task: pb.Task) -> tuple[object, ...]:
-        is_up, is_kept = is_desired_up(task), task.desired_state != pb.TASK_STATE_REMOVE
-        return is_up, is_up and not revision.is_outdated(task), is_kept, age_order(task)
-
-    slots: dict[Slot, list[pb.Task]] = {}
-    for task in sorted(tasks, key=rank):
-        slots.setdefault(slot_of(task), []).append(task)
-    return {key: own[-1] for key, own in sorted(slots.items()) if is_desired_up(own[-1]) or is_given_up(own)}
+    taken = (slot for slot in group_slots(tasks, revision.is_outdated) if slot.is_taken)
+    return {slot_of(slot.newest): (slot.current or slot.outdated or slot.tasks)[-1] for slot in taken}
 
 
 def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:

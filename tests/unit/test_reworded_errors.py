@@ -19,8 +19,9 @@ from swarmlet.manager.certificates.outside import DnsChallengeRejected, OrderRej
 from swarmlet.manager.dispatcher import liveness
 from swarmlet.manager.orchestrator import tasks
 from swarmlet.monitoring.problems.detection import health_of, node_problem
-from swarmlet.monitoring.rows import node_row, task_row
+from swarmlet.monitoring.rows import node_row
 from swarmlet.rules import departure
+from swarmlet.rules.convergence.slot_tasks import SlotTasks
 from swarmlet.store.watch import ObjectChange
 from swarmlet.transport.close_reason import SessionEnded, encode_close_reason, reason_of
 from tests.builders import NOW, a_node, a_service, a_task
@@ -65,7 +66,7 @@ def test_advice_names_the_awaited_volume_and_its_inactive_node(variant, user, is
         (task,) = map(variant, cluster.wanted("db"))
         advice = deploy._advice(Mock(find=lambda *_: [task]), task.service_id, Mock(services={}))
         assert "`swarmlet volume release data`" in list(advice)[-1]
-        health = health_of({"iteration": None, "version": 0, "replicas": 1}, [task_row(task)], 0)
+        health = health_of({"iteration": None, "version": 0, "replicas": 1}, [SlotTasks([task])], 0)
         assert health.inactive_nodes == (set() if is_down else {home})
 
         cluster.set_node(

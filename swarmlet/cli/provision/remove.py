@@ -26,7 +26,7 @@ from swarmlet.cli.provision.rolling import reporter, why_not_empty
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.remote import session
 from swarmlet.cli.requests import warn
-from swarmlet.rules.convergence.slot_tasks import counting_tasks, is_awaited
+from swarmlet.rules.convergence.slot_tasks import Phase, group_slots
 from swarmlet.rules.losses import describe_loss, loses_data
 
 _COMMAND = "node rm --uninstall"
@@ -206,8 +206,8 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
         found.spec.availability = pb.NODE_AVAILABILITY_DRAIN
 
     def not_running() -> list[pb.Task]:
-        counting = counting_tasks(client.find(pb.Task))
-        return [task for task in counting if (task.service_id, task.slot) in slots and is_awaited(task)]
+        waiting = (slot.task for slot in group_slots(client.find(pb.Task)) if slot.phase is Phase.WAITING)
+        return [task for task in waiting if (task.service_id, task.slot) in slots]
 
     def why_not_replaced() -> str:
         names = sorted({task.service_name for task in not_running() if not _has_no_node(task)})

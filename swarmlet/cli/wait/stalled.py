@@ -8,7 +8,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.cli.client import Client
-from swarmlet.rules.convergence.slot_tasks import counting_tasks, is_awaited, is_done
+from swarmlet.rules.convergence.slot_tasks import Phase, group_slots, is_awaited
 
 
 class Stalled(NamedTuple):
@@ -27,7 +27,7 @@ def not_running(client: Client) -> list[Stalled]:
     stalled = []
     for service in client.find(pb.Service, status=True):
         tasks, status = tasks_of[service.id], service.service_status
-        done = sum(map(is_done, counting_tasks(tasks)))
+        done = sum(slot.phase is Phase.DONE for slot in group_slots(tasks))
         if status.running_tasks + done < status.desired_tasks and not is_job(service.spec.mode):
             waiting = [task for task in tasks if is_awaited(task)]
             failed = [task for task in tasks if task.status.err]

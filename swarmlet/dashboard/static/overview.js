@@ -62,9 +62,12 @@ function Facts() {
 export function Overview() {
   const found = problems.value;
   const isLost = standing.value && !standing.value.leader;
-  const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : line.value.up ? "All is well" : "All was well";
-  const isComplete = [...all("service").values()].every((row) => row.iteration != null || row.running + row.completed >= row.wanted);
-  const calm = `${isComplete ? "Every service has its tasks" : "Some tasks are on their way"}, no node is down, and the managers agree.`;
+  const underWay = [...all("service").values()].map((row) => row.activity).filter(Boolean).sort();
+  const isAtRest = !underWay.length && [...all("node").values()].every((row) => row.state === "ready");
+  const verdict = !isAtRest ? "No problem so far" : line.value.up ? "All is well" : "All was well";
+  const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : verdict;
+  const more = underWay.length > 3 ? `; and ${underWay.length - 3} more` : "";
+  const calm = underWay.length ? `Under way: ${underWay.slice(0, 3).join("; ")}${more}.` : "Every service has its tasks, no node is down, and the managers agree.";
   if (!all("node").size && !found.length)
     return html`<${Page} title="Nothing to show yet" /><p class="empty">This node is not a manager of a swarm. Create a swarm with <code>swarmlet swarm init</code>, or open the dashboard of a manager.</p>`;
   return html`<${Page} title=${title}

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import is_desired_up, is_terminal
+from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.convergence.slot_tasks import age_order
+from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order
 from swarmlet.rules.revision import Revision, is_held_back
 from swarmlet.store.tables import Tables, data_of
 
@@ -104,35 +103,12 @@ def _update_config(service: pb.Service) -> pb.UpdateConfig:
     return pb.UpdateConfig(parallelism=1)
 
 
-@dataclass(slots=True)
-class SlotTasks:
-    """A slot's tasks, sorted by their part in it."""
-
-    tasks: list[pb.Task]
-    """From the oldest to the newest."""
-    current: list[pb.Task] = field(default_factory=list)
-    """Wanted up, and up to date with the service."""
-    outdated: list[pb.Task] = field(default_factory=list)
-    """Wanted up, but of another revision."""
-
-    @property
-    def newest(self) -> pb.Task:
-        return self.tasks[-1]
-
-    @property
-    def number(self) -> int:
-        return self.newest.slot
-
-
 def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
     """Sorts the tasks of one slot, at least one, into current and outdated ones.
 
     The best of each kind comes first.
     """
-    slot = SlotTasks(sorted(tasks, key=age_order) if len(tasks) > 1 else list(tasks))
-    for task in slot.tasks:
-        if is_desired_up(task):
-            (slot.outdated if s.revision.is_outdated(task) else slot.current).append(task)
+    slot = SlotTasks(tasks, s.revision.is_outdated)
     for kind in (slot.current, slot.outdated):
         if len(kind) > 1:
             kind.sort(key=lambda t: _rank(s, t), reverse=True)

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum, auto
 from itertools import islice
 
 from swarmlet.api import pb
@@ -29,7 +28,7 @@ from swarmlet.control.resources.revisions import (
     with_present_safeguards,
 )
 from swarmlet.manager.orchestrator import gate
-from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
+from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.replacement import may_be_joined
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
@@ -38,14 +37,19 @@ from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     NodeFit,
     is_over,
-    reached_running_at,
     time_of,
     unchanged_service,
     was_assigned,
 )
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
+from swarmlet.rules.convergence.slot_tasks import (
+    Progress,
+    SlotTasks,
+    age_order,
+    ended_by_itself,
+    reached_running_at,
+)
 from swarmlet.rules.convergence.task_errors import name_with_node
 from swarmlet.rules.convergence.waits import NO_NODE_SECONDS
 from swarmlet.rules.privileges import spec_refusal
@@ -62,18 +66,6 @@ NO_NODE_MAX = timedelta(seconds=NO_NODE_SECONDS)
 _KEEPS_CANARIES = (
     "that would drop the canaries, which ran well until a secret or config changed. Correct its data"
 )
-
-
-class Progress(Enum):
-    """How far a slot is with the update."""
-
-    OUTDATED = auto()
-    """Serves, by a task of another revision."""
-    IDLE = auto()
-    """Of another revision, and nothing in it serves."""
-    CHANGING = auto()
-    """Its new task has not run yet."""
-    DONE = auto()
 
 
 @dataclass
@@ -189,15 +181,8 @@ def _is_in_progress(slot: _Slot) -> bool:
 
 
 def _classify_slot(s: PlanContext, slot: SlotTasks) -> _Slot:
-    is_outdated = [s.revision.is_outdated(task) for task in slot.tasks]
-    # What came after the last task of another revision; earlier ones may be of an update long ago.
-    since = max((i + 1 for i, outdated in enumerate(is_outdated) if outdated), default=0)
-    recent = slot.tasks[since:]
-    # The task that serves may be older, if an update was reverted before the new task took over.
-    serving = [*recent, *slot.current[:1]]
-    if any(map(s.is_up, slot.outdated)):
-        # A new task that lost its node before it took over has not changed the slot.
-        serving = [t for t in serving if ended_by_itself(t) or (is_desired(t) and s.is_healthy(t))]
+    """Adds to the slot's progress what depends on time: since when it is done, and what has failed."""
+    recent, serving = slot.recent, slot.attempts(s.is_healthy)
     earlier = [at for t in serving if _ended_before(s, t) and (at := reached_running_at(t)) is not None]
     now = [at for t in serving if not _ended_before(s, t) and (at := reached_running_at(t)) is not None]
     now += (_no_node_until(s, t) for t in recent if _has_no_node(s, t))
@@ -205,43 +190,37 @@ def _classify_slot(s: PlanContext, slot: SlotTasks) -> _Slot:
     failed = next((t for t in recent if _is_of_update(s, t) and _has_failed(s, t)), None)
     if slot.current:
         new = slot.current[0]
-        if _waits_for_node(new) and since and _had_no_node(s, slot, since):
+        if _waits_for_node(new) and slot.is_replaced and _had_no_node(s, slot):
             # There was no room for it before the update either: no reason to hold the update up.
             return _Slot(slot, Progress.DONE, new, has_no_capacity=True)
-        is_changing = since > 0 and not reached
-        progress = Progress.CHANGING if is_changing else Progress.DONE
+        progress = Progress.DONE if reached else slot.progress(s.is_healthy)
         runs = new.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(new)
         replaced = next((t for t in slot.outdated if runs and s.is_up(t)), None)
-        is_tried_again = since > 0 and bool(earlier) and not now
+        is_tried_again = slot.is_replaced and bool(earlier) and not now
         reached_at = min(reached, default=None)
         return _Slot(
-            slot, progress, new, since > 0, reached_at, failed, replaced, is_tried_again=is_tried_again
+            slot, progress, new, slot.is_replaced, reached_at, failed, replaced, is_tried_again=is_tried_again
         )
     if recent and ended_by_itself(slot.newest) and _was_tried(s, slot.newest):
         # Tried, failed and given up: the old task, if there still is one, goes on.
         return _Slot(slot, Progress.DONE, slot.newest, True, ended_at(slot.newest), failed)
-    if not slot.outdated:
-        return _Slot(slot, Progress.DONE if recent else Progress.IDLE, slot.newest)
-    old = slot.outdated[0]
-    serves = s.is_healthy(old) and old.status.state == pb.TASK_STATE_RUNNING
-    return _Slot(slot, Progress.OUTDATED if serves else Progress.IDLE, old)
+    return _Slot(slot, slot.progress(s.is_healthy), slot.outdated[0] if slot.outdated else slot.newest)
 
 
-def _had_no_node(s: PlanContext, slot: SlotTasks, since: int) -> bool:
+def _had_no_node(s: PlanContext, slot: SlotTasks) -> bool:
     """Whether the slot was without a node when the update reached it, and has found none since.
 
-    `since` is the position of its first task of the update. A slot also counts if its old task was lost with
-    its node before a new one was tried: that node may have been dead already, or may only just have returned.
+    A slot also counts if its old task was lost with its node before a new one was tried: that node may have
+    been dead already, or may only just have returned.
     """
-    old, was_tried = slot.tasks[since - 1], map(reached_running_at, slot.tasks[since:])
+    earlier = slot.tasks[: len(slot.tasks) - len(slot.recent)]
+    old, was_tried = earlier[-1], map(reached_running_at, slot.recent)
     if old.HasField("node_lost_at") and not is_desired(old) and not any(was_tried):
         return True
-    if any(map(was_assigned, slot.tasks[since:])):
+    if any(map(was_assigned, slot.recent)):
         return False
-    placed = [
-        task for task in slot.tasks[:since] if was_assigned(task) and s.node_fit(task) is not NodeFit.LOST
-    ]
-    return not any(task is slot.tasks[since - 1] or is_desired(task) for task in placed)
+    placed = [task for task in earlier if was_assigned(task) and s.node_fit(task) is not NodeFit.LOST]
+    return not any(task is old or is_desired(task) for task in placed)
 
 
 def _is_of_update(s: PlanContext, task: pb.Task) -> bool:

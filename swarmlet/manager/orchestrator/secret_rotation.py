@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.context import SETTLE, PlanContext, SlotTasks
+from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.slot import replace, stable_for
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.rules.convergence.slot_tasks import ended_by_itself
+from swarmlet.rules.convergence.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.rules.revision import revision_digest
 from swarmlet.store.transaction import Transaction
 

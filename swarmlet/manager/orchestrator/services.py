@@ -15,7 +15,7 @@ from itertools import count, islice
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator import gate
-from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks, sort_slot
+from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
@@ -23,7 +23,7 @@ from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, ReconcilePlan
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import is_given_up
+from swarmlet.rules.convergence.slot_tasks import SlotTasks
 from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.rules.routes.router import availability_for, why_no_routes
@@ -163,7 +163,7 @@ def _plan_replicated(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     for number, tasks in by_number.items():
         slots[number] = sort_slot(s, tasks)
         yield
-    taken = {n: slot for n, slot in slots.items() if slot.current or slot.outdated or is_given_up(slot.tasks)}
+    taken = {n: slot for n, slot in slots.items() if slot.is_taken}
 
     kept = dict(sorted(taken.items()))
     yield
@@ -264,7 +264,7 @@ def _slot_of_node(
         plan.edits.extend(stop(t.id, s.now) for t in tasks if is_desired_up(t) and not s.is_healthy(t))
         return None
     slot = sort_slot(s, tasks) if tasks else None
-    if slot is None or not (slot.current or slot.outdated or is_given_up(slot.tasks)):
+    if slot is None or not slot.is_taken:
         plan.edits.append(fill(s, 0, node_id, tasks))
         return None
     return slot

@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, restart
-from swarmlet.manager.orchestrator.context import PlanContext, SlotTasks
+from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
 from swarmlet.manager.orchestrator.tasks import (
@@ -31,7 +31,7 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.placement.overlap import exclude_each_other, guarded_share
 from swarmlet.rules.backups.jobs import stopped_until
-from swarmlet.rules.convergence.slot_tasks import age_order, may_follow
+from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order, may_follow
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.rules.stop_settings import grace_period_ns

@@ -14,13 +14,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.taskcause import has_cause, set_cause
-from swarmlet.api.taskstate import MISPLACED, ended_at, is_desired_up, is_terminal
+from swarmlet.api.taskstate import MISPLACED, is_desired_up, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import ended_by_itself
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.routes.router import availability_for
 from swarmlet.rules.stop_settings import take_stop_settings
@@ -106,18 +105,6 @@ def is_over(end: datetime, duration: timedelta, now: datetime) -> bool:
     """
     remaining = end - now
     return remaining <= timedelta(0) or remaining > duration + CLOCK_SLACK
-
-
-def reached_running_at(task: pb.Task) -> datetime | None:
-    """Returns when the task first ran, or ended by itself without having run; else None.
-
-    A task that was stopped before it ran, as by a drain, has shown nothing about its revision.
-    """
-    if task.status.state < pb.TASK_STATE_RUNNING:
-        return None
-    if task.HasField("running_since"):
-        return time_of(task.running_since)
-    return ended_at(task) if task.status.state == pb.TASK_STATE_RUNNING or ended_by_itself(task) else None
 
 
 # ---- making and changing

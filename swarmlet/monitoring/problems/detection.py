@@ -1,4 +1,4 @@
-"""Problems that need a person's attention now, worst first. Pure: from rows and the time to problems.
+"""Problems that need a person's attention now, worst first. Pure: from rows, slots and the time to problems.
 
 A service or node has one problem at a time, the worst, with the whole reason and a remedy: the list must be
 short enough to read without filters. Normal activity of a cluster, such as starting tasks, is not a
@@ -14,9 +14,16 @@ from datetime import UTC, datetime
 from enum import Enum, Flag, auto
 from typing import Final, NamedTuple
 
-from swarmlet.monitoring.rows import Row
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
+from swarmlet.api.taskcause import cause_of
+from swarmlet.api.taskstate import has_completed, in_state_since, is_desired_up, is_server
+from swarmlet.monitoring.rows import Row, seconds
+from swarmlet.placement.filters import VOLUME
+from swarmlet.rules.convergence.slot_tasks import Phase, SlotTasks
 from swarmlet.rules.convergence.waits import Wait
 from swarmlet.rules.copies import REMEDY
+from swarmlet.rules.volumes import volume_names
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
@@ -49,11 +56,7 @@ ISSUE_SECONDS: Final = 60.0
 WAITS_MAX: Final = 3
 """How many of the tasks that wait are named."""
 _FAILURES_MIN: Final = 3
-
-_ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
-FAILED: Final = frozenset({"failed", "rejected"})
-_TO_GO: Final = frozenset({"shutdown", "remove", "failed", "rejected", "orphaned"})
-"""As a desired state: the task is not wanted any more."""
+_ROLLING: Final = {"updating": "update", "rollback_started": "rollback"}
 
 
 REPLACE_ADVICE: Final = (
@@ -93,7 +96,7 @@ class TaskWait(NamedTuple):
 
 @dataclass
 class Health:
-    """A service's tasks, counted; part of its row."""
+    """A service's slots, counted; part of its row."""
 
     wanted: int = 0
     running: int = 0
@@ -116,8 +119,8 @@ class Health:
     """Tasks that wait for a node."""
     placed_since_update: bool = False
     """Whether a task that was created since the last update began has got a node."""
-    left_on: set[str] = field(default_factory=set)
-    """Nodes that have not reported the end of a task that was replaced."""
+    lost: int = 0
+    """Slots whose only task that may run is on a node that is down."""
     waits_for_data: bool = False
     """Whether a task waits because of its volumes."""
     inactive_nodes: set[str] = field(default_factory=set)
@@ -167,84 +170,75 @@ class Problem:
         return {key: value for key, value in row.items() if value}
 
 
-def slot_of(task: Row) -> object:
-    """Returns what a task has in common with those that it replaces."""
-    return task.get("slot") or task.get("node", task["id"])
-
-
-def is_wanted(task: Row) -> bool:
-    return task.get("desired", "new") not in _TO_GO
-
-
 def health_of(
-    service: Row, tasks: Collection[Row], now: float, move_ends: Mapping[str, float] | None = None
+    service: Row, slots: Collection[SlotTasks], now: float, move_ends: Mapping[str, float] | None = None
 ) -> Health:
-    """Counts tasks as `service ls` does. One that waits for a volume's move is not late until its end."""
+    """Counts the slots; of a job, those of its newest run. `move_ends` are those of volumes, by name."""
     health, is_job = Health(), service["iteration"] is not None
-    tasks = [task for task in tasks if "oneOff" not in task]
     if is_job:
-        # Of a job the newest run alone.
-        tasks = [task for task in tasks if task.get("iteration") == service["iteration"]]
-    finished = set() if is_job else _finished(tasks)
-    completed = set() if is_job else finished | _between_runs(tasks, now)
-    slots = set()
-    failures = []
-    for task in tasks:
-        state, slot = task["state"], slot_of(task)
-        should_run = is_wanted(task)
-        if should_run or (is_job and state in FAILED):
-            slots.add(slot)
-        if "node" not in task:
-            health.unplaced += should_run
-            health.waits_for_data |= should_run and task.get("waitsFor") == "volume"
-            if should_run and "inactiveNode" in task:
-                health.inactive_nodes.add(task["inactiveNode"])
-        elif task["created"] >= service["update"]["started"]:
-            health.placed_since_update = True
-        if state == "running" and not should_run:
-            health.left_on.add(task.get("node", ""))
-        if is_job and state == "complete":
-            completed.add(slot)
-            continue
-        if should_run:
-            if state == "running":
-                health.running += 1
-                continue
-            if state not in _ENDED:
-                health.starting += 1
-                moves = [move_ends.get(name, 0) for name in task.get("volumes", ())] if move_ends else []
-                due_at = max([task["created"], *moves])
-                health.waiting_since = min(health.waiting_since or now, due_at)
-                if due_at == math.inf:
-                    continue
-        if slot in finished:
+        slots = [slot for slot in slots if slot.newest.job_iteration.index == service["iteration"]]
+    failures: list[pb.Task] = []
+    explaining: list[pb.Task] = []
+    for slot in slots:
+        is_completed = _is_completed(slot, now)
+        health.running += slot.phase is Phase.RUNNING
+        health.completed += is_completed
+        health.wanted += is_completed or bool(slot.current or (is_job and slot.failures))
+        health.lost += slot.phase is not Phase.RUNNING and slot.has_lost_task
+        if slot.awaited is not None and _count_awaited(health, slot.awaited, now, move_ends or {}):
+            explaining.append(slot.awaited)
+        if is_completed and not is_job and slot.next_run is None:
             # It has succeeded in the end, so its failed attempts are no news.
             continue
-        is_of_now = task.get("version", 0) == service["version"]
-        if state in FAILED and is_of_now:
-            failures.append(task["since"])
-        is_own_failure = state in FAILED and is_of_now and (is_job or "interrupted" not in task)
-        if is_own_failure and now - task["since"] < FAILURE_SECONDS:
-            health.failed += 1
-        if task.get("error") and (is_of_now or should_run) and task["since"] >= health.reason_at:
-            health.reason, health.reason_at = task["error"], task["since"]
-            health.reason_task, health.reason_state = task["id"], state
-    if health.waiting_since - health.reason_at > FAILURE_SECONDS:
-        # The service ran well in between.
-        health.reason, health.reason_task, health.reason_state, health.reason_at = "", "", "", 0
-    health.failing_since = _first_in_a_row(failures, health.reason_at)
-    health.completed = len(completed)
-    health.wanted = len(slots | completed) if service["replicas"] is None else service["replicas"]
+        failures += (task for task in failed_tasks(slot) if task.spec_version.index == service["version"])
+        explaining += (
+            t for t in slot.errors if t.spec_version.index == service["version"] or is_desired_up(t)
+        )
+    own = (task for task in failures if is_job or not task.status.interrupted)
+    health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own)
+    last = max((task for task in reversed(explaining) if task.status.err), key=since_of, default=None)
+    # Otherwise the service ran well in between.
+    if last is not None and health.waiting_since - since_of(last) <= FAILURE_SECONDS:
+        health.reason, health.reason_at = last.status.err, since_of(last)
+        health.reason_task, health.reason_state = last.id, word_of(pb.TaskState, last.status.state)
+    health.failing_since = _first_in_a_row(map(since_of, failures), health.reason_at)
+    if health.unplaced:
+        placed = (task for slot in slots for task in slot.tasks if task.node_id)
+        health.placed_since_update = any(
+            seconds(t.created_at) >= service["update"]["started"] for t in placed
+        )
+    if service["replicas"] is not None:
+        health.wanted = service["replicas"]
     return health
 
 
-def _finished(tasks: Collection[Row]) -> set[object]:
-    """Returns the slots whose newest task is done for good, as that of a migration is."""
-    if not any(task.get("done") for task in tasks):
-        return set()
-    kept = (task for task in tasks if task.get("desired") != "remove")
-    newest = {slot_of(task): task for task in sorted(kept, key=lambda task: task["created"])}
-    return {slot for slot, task in newest.items() if task.get("done") and "period" not in task}
+def failed_tasks(slot: SlotTasks) -> list[pb.Task]:
+    """Leaves out those that have exited with 0: some programs do, in order to be restarted."""
+    return [task for task in slot.failures if task.status.state != pb.TASK_STATE_COMPLETE]
+
+
+def since_of(task: pb.Task) -> float:
+    return seconds(in_state_since(task))
+
+
+def _is_completed(slot: SlotTasks, now: float) -> bool:
+    if slot.next_run is not None:
+        return now < slot.next_run.timestamp() + START_SECONDS
+    # The clients of a server miss it, however it has ended.
+    return slot.phase is Phase.DONE and (has_completed(slot.task) or not is_server(slot.task))
+
+
+def _count_awaited(health: Health, task: pb.Task, now: float, move_ends: Mapping[str, float]) -> bool:
+    """Returns whether the task is due: one that waits for a volume's move is not, until that has ended."""
+    moves = [move_ends.get(name, 0) for name in volume_names(task)] if move_ends else []
+    due_at = max([seconds(task.created_at), *moves])
+    health.starting += 1
+    health.waiting_since = min(health.waiting_since or now, due_at)
+    if not task.node_id:
+        health.unplaced += 1
+        health.waits_for_data |= task.status.pending_reason == VOLUME
+        health.inactive_nodes.update(filter(None, [cause_of(task.status).inactive_node]))
+    return due_at != math.inf
 
 
 def _first_in_a_row(failures: Iterable[float], last: float) -> float:
@@ -256,17 +250,16 @@ def _first_in_a_row(failures: Iterable[float], last: float) -> float:
     return first
 
 
-def _between_runs(tasks: Collection[Row], now: float) -> set[object]:
-    """Returns the slots whose last run was periodic, and whose next one is not late."""
-    if not any("period" in task for task in tasks):
-        return set()
-    begun = (task for task in tasks if task["state"] in ("running", "complete", *FAILED))
-    last = {slot_of(task): task for task in sorted(begun, key=lambda task: task["created"])}
-    return {
-        slot
-        for slot, task in last.items()
-        if "period" in task and now < task["since"] + task["period"] + START_SECONDS
-    }
+def describe_activity(service: Row, health: Health) -> str:
+    """Says what keeps a service that is no job from being at rest, if anything does. That is no problem."""
+    state, backup = service["update"]["state"], service["backup"]
+    if state in _ROLLING or state == "held":
+        what = _ROLLING.get(state, "held update")
+    elif health.running + health.completed < health.wanted:
+        what = "backup" if backup and backup["stoppedUntil"] else "start"
+    else:
+        return ""
+    return f"the {what} of {service['name']}, {health.running} of {health.wanted} running"
 
 
 def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
@@ -274,7 +267,7 @@ def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
     update = service["update"]
     if not service["tasksChanged"]:
         return False
-    if health.unplaced and health.placed_since_update and health.left_on:
+    if health.unplaced and health.placed_since_update and health.lost:
         # The new spec had a node, which was lost.
         return False
     if update["state"] in ("updating", "held", "paused"):
@@ -291,7 +284,7 @@ def service_problem(
     name, update = service["name"], service["update"]
     is_undoable = is_caused_by_update(service, health, now)
     budget = service["budgetWait"] or {"isStalled": False}
-    rolling = {"updating": "update", "rollback_started": "rollback"}.get(update["state"])
+    rolling = _ROLLING.get(update["state"])
     stalled = {each for each in waits if rolling and now >= each.wait.stalled_at}
 
     def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
@@ -342,7 +335,8 @@ def service_problem(
     if is_undoable and not health.unplaced:
         blamed = _failure(service["image"], "")
     if is_short and (has_failed or is_late):
-        title = f"{name} does not run" if severity == CRITICAL else f"{name} has {count}"
+        outage = f"Whether {name} still runs is not known" if health.lost else f"{name} does not run"
+        title = outage if severity == CRITICAL else f"{name} has {count}"
         since = health.failing_since or health.waiting_since or service["updated"]
         return problem(severity, title, since, blamed)
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):

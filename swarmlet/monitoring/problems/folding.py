@@ -12,16 +12,18 @@ from dataclasses import replace
 
 from swarmlet.monitoring.problems.detection import (
     CRITICAL,
-    FAILED,
     FAILURE_SECONDS,
     Evidence,
     Fault,
     Problem,
-    is_wanted,
-    slot_of,
+    failed_tasks,
+    since_of,
     sorted_problems,
 )
 from swarmlet.monitoring.rows import Row
+from swarmlet.placement.filters import VOLUME
+from swarmlet.rules.convergence.slot_tasks import SlotTasks
+from swarmlet.rules.storage import claimable_names
 
 Holders = Mapping[str, Collection[str]]
 """The ids of the nodes with a claim, by the name of the volume or path."""
@@ -74,41 +76,36 @@ def claim_holders(claims: Iterable[Row]) -> Holders:
 
 
 def with_suspects(
-    problem: Problem, service: Row, tasks: Collection[Row], holders: Holders, now: float
+    problem: Problem, service: Row, slots: Collection[SlotTasks], holders: Holders, now: float
 ) -> Problem:
     """Adds to the problem of a service or job the nodes whose faults would explain it."""
     if problem.evidence is None:
         return problem
-    tasks = sorted((task for task in tasks if "oneOff" not in task), key=lambda task: task["created"])
-    failed = [task for task in tasks if task["state"] in FAILED and task.get("version") == service["version"]]
-    suspects = list(_of_missing_tasks(tasks, holders))
+    failed = [t for slot in slots for t in failed_tasks(slot) if t.spec_version.index == service["version"]]
+    suspects = list(_of_missing_tasks(slots, holders))
     if problem.evidence is Evidence.FAILED:
         # It outlasts the tasks that are missing now. A node that is down has made no task fail.
-        suspects += [(task.get("node", ""), Fault.DISK) for task in failed] or [("", Fault.DISK)]
+        suspects += [(task.node_id, Fault.DISK) for task in failed] or [("", Fault.DISK)]
     elif not any(Fault.DOWN in faults for _, faults in suspects):
-        recent = (task for task in failed if now - task["since"] < FAILURE_SECONDS)
-        suspects += [(task.get("node", ""), Fault.DISK) for task in recent]
+        recent = (task for task in failed if now - since_of(task) < FAILURE_SECONDS)
+        suspects += [(task.node_id, Fault.DISK) for task in recent]
     follows: dict[str, Fault] = {}
     for node_id, faults in suspects:
         follows[node_id] = follows.get(node_id, faults) & faults
     return replace(problem, follows=follows)
 
 
-def _of_missing_tasks(tasks: Iterable[Row], holders: Holders) -> Iterator[_Suspect]:
-    """Yields a suspect for each task that should run and does not. `tasks` are sorted, the oldest first."""
-    last_node: dict[object, str] = {}
-    for task in tasks:
-        if "node" in task:
-            last_node[slot_of(task)] = task["node"]
-        if not is_wanted(task) or task["state"] in ("running", "complete"):
+def _of_missing_tasks(slots: Iterable[SlotTasks], holders: Holders) -> Iterator[_Suspect]:
+    """Yields a suspect for each task that should run and does not."""
+    for slot in slots:
+        if (task := slot.awaited) is None:
             continue
-        if "node" in task:
-            yield task["node"], Fault.DISK
+        if task.node_id:
+            yield task.node_id, Fault.DISK
             continue
-        node_id = last_node.get(slot_of(task), "")
-        if task.get("waitsFor") == "volume":
-            names = (*task.get("volumes", ()), *task.get("paths", ()))
-            claimed = {holder for name in names for holder in holders.get(name, ())}
+        node_id = next((each.node_id for each in reversed(slot.tasks) if each.node_id), "")
+        if task.status.pending_reason == VOLUME:
+            claimed = {holder for name in claimable_names(task) for holder in holders.get(name, ())}
             # Where replicas have a claim each, the slot's is on the node that it last ran on.
             node_id = claimed.pop() if len(claimed) == 1 else node_id
         yield node_id, Fault.DOWN | Fault.DISK

@@ -10,32 +10,34 @@ from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import replace
 
+from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.monitoring.problems.detection import (
-    FAILED,
     START_SECONDS,
     WARNING,
     Evidence,
     Health,
     Problem,
-    slot_of,
+    failed_tasks,
+    since_of,
     task_advice,
 )
-from swarmlet.monitoring.rows import Row
+from swarmlet.monitoring.rows import Row, seconds
+from swarmlet.rules.convergence.slot_tasks import Phase, SlotTasks
 
 
-def job_problem(job: Row, health: Health, tasks: Collection[Row], now: float) -> Problem | None:
-    """Returns the job's worst problem. `tasks` are those of all runs that the swarm remembers."""
+def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: float) -> Problem | None:
+    """Returns the job's worst problem. `slots` are those of all runs that the swarm remembers."""
     name = job["name"]
 
     def problem(what: str, reason: str, since: float, advice: str, task_id: str = "") -> Problem:
         title, facts = f"Job {name} {what}", {"undo": False, "task": task_id}
         return Problem(WARNING, "service", job["id"], title, reason, since, advice, facts, cause_id=what)
 
-    runs = [task for task in tasks if "iteration" in task and "oneOff" not in task]
-    failed, succeeded_at = _last_outcome(job, health, runs)
+    failed, succeeded_at = _last_outcome(job, health, slots)
     if failed is not None:
-        advice = task_advice(name, Health(reason_state=failed["state"]))
-        found = problem("fails", failed.get("error", ""), failed["since"], advice, failed["id"])
+        advice = task_advice(name, Health(reason_state=word_of(pb.TaskState, failed.status.state)))
+        found = problem("fails", failed.status.err, since_of(failed), advice, failed.id)
         return replace(found, evidence=Evidence.FAILED)
     if health.waiting_since and now - health.waiting_since > START_SECONDS:
         advice = task_advice(name, health)
@@ -45,29 +47,28 @@ def job_problem(job: Row, health: Health, tasks: Collection[Row], now: float) ->
         advice = "Provide such a node, or change the constraints."
         return problem("cannot start", "No active node meets its constraints.", job["lastRun"], advice)
     # What happened after a skipped run is not known if the history begins later.
-    known_from = min((task["created"] for task in runs), default=0)
+    known_from = min((seconds(slot.tasks[0].created_at) for slot in slots), default=0)
     if job["schedule"] and job["skippedAt"] > max(succeeded_at, known_from):
         advice = f'"swarmlet service ps {name}" shows its runs. This is listed until one of them succeeds.'
         return problem("has skipped a run", job["skipped"], job["skippedAt"], advice)
     return None
 
 
-def _last_outcome(job: Row, health: Health, tasks: Collection[Row]) -> tuple[Row | None, float]:
+def _last_outcome(job: Row, health: Health, slots: Collection[SlotTasks]) -> tuple[pb.Task | None, float]:
     """Returns the outcome of the newest finished run: its last failed task, or else when it succeeded."""
-    runs: defaultdict[int, list[Row]] = defaultdict(list)
-    for task in tasks:
-        runs[task["iteration"]].append(task)
+    runs: defaultdict[int, list[SlotTasks]] = defaultdict(list)
+    for slot in slots:
+        runs[slot.newest.job_iteration.index].append(slot)
     for iteration in sorted(runs, reverse=True):
-        run = runs[iteration]
-        completed = {slot_of(task): task["since"] for task in run if task["state"] == "complete"}
-        others = [task for task in run if slot_of(task) not in completed]
-        if failures := [task for task in others if task["state"] in FAILED]:
-            return max(failures, key=lambda task: task["since"]), 0
+        completed = [since_of(slot.task) for slot in runs[iteration] if slot.phase is Phase.DONE]
+        others = [slot for slot in runs[iteration] if slot.phase is not Phase.DONE]
+        if failures := [task for slot in others for task in failed_tasks(slot)]:
+            return max(failures, key=since_of), 0
         if iteration == job["iteration"]:
             is_complete = health.completed >= health.wanted
         else:
             # A global job does without the nodes that were drained or lost meanwhile.
             is_complete = not others or job["mode"] == "global-job"
         if completed and is_complete:
-            return None, max(completed.values())
+            return None, max(completed)
     return None, 0

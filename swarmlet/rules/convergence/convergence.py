@@ -24,19 +24,18 @@ from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
-from swarmlet.api.taskstate import has_completed, is_desired, is_running, is_terminal
+from swarmlet.api.taskstate import is_desired, is_running, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.rules.convergence.slot_tasks import (
     Key,
+    Phase,
+    SlotTasks,
     age_order,
-    counting_task,
     grace_of,
-    has_failed,
+    group_slots,
     has_timed_out,
-    is_done,
-    is_given_up,
     slot_of,
 )
 from swarmlet.rules.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
@@ -82,14 +81,12 @@ class Slot:
     name: str
     """"web.1", or "web on node1"."""
     task: pb.Task
+    phase: Phase
     hostname: str = ""
     """Where a global service's task is."""
-    is_done: bool = False
-    """Whether the task has completed."""
     is_up: bool = False
     """Whether the task has completed, or runs, is healthy and has not failed before."""
     is_settled: bool = False
-    is_given_up: bool = False
     trouble: str = ""
     """Why the task does not run, unless it is only about to start."""
     running_seconds: float = 0
@@ -98,6 +95,10 @@ class Slot:
     """How long a running task must keep running to count as stable."""
     slow_step: str = ""
     """Its state and what it waits for, if there is no progress, but no error either."""
+
+    @property
+    def is_done(self) -> bool:
+        return self.phase is Phase.DONE
 
 
 @dataclass
@@ -333,15 +334,15 @@ class Convergence:
         self, service: pb.Service, now: float, *, of_all_revisions: bool
     ) -> ConvergenceStatus:
         mode = service.spec.mode
-        by_key = self._current_tasks(service, of_all_revisions=of_all_revisions)
+        by_key = self._current_slots(service, of_all_revisions=of_all_revisions)
         note, stopping = "", []
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
                 fit = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
                 if is_job(mode):
-                    fit |= {key for key, tasks in by_key.items() if any(map(has_completed, tasks))}
-                by_key = {key: tasks for key, tasks in by_key.items() if key in fit}
+                    fit |= {key for key, slot in by_key.items() if slot.phase is Phase.DONE}
+                by_key = {key: slot for key, slot in by_key.items() if key in fit}
                 total = len(fit)
                 note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
             case "replicated_job":
@@ -365,8 +366,8 @@ class Convergence:
         node = self._nodes().get(task.node_id)
         return node is not None and node.status.state != pb.NODE_STATE_DOWN
 
-    def _current_tasks(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, list[pb.Task]]:
-        """The tasks that match the spec, except for unwanted ones that an outdated task has followed."""
+    def _current_slots(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, SlotTasks]:
+        """The slots that have tasks of the service's spec, with only those."""
         revision = Revision(service, lambda node_id: self._nodes().get(node_id))
 
         def is_up_to_date(task: pb.Task) -> bool:
@@ -374,30 +375,23 @@ class Convergence:
                 return task.job_iteration == service.job_status.job_iteration
             return task.spec_version == service.spec_version or not revision.is_outdated(task)
 
-        by_key: dict[Key, list[pb.Task]] = {}
-        for task in sorted(self._tasks.values(), key=age_order):
-            if task.desired_state == pb.TASK_STATE_REMOVE:
-                continue
-            key = slot_of(task)
-            if of_all_revisions or is_up_to_date(task):
-                by_key.setdefault(key, []).append(task)
-            elif key in by_key:
-                by_key[key] = [t for t in by_key[key] if is_desired(t)]
-        return {key: tasks for key, tasks in by_key.items() if tasks}
+        slots = group_slots(self._tasks.values(), lambda task: not (of_all_revisions or is_up_to_date(task)))
+        own = ([*filter(is_desired, slot.current), *slot.recent] for slot in slots)
+        return {slot_of(tasks[0]): SlotTasks(tasks) for tasks in own if tasks}
 
-    def _slot(self, service: pb.Service, key: Key, tasks: Sequence[pb.Task], now: float) -> Slot:
+    def _slot(self, service: pb.Service, key: Key, state: SlotTasks, now: float) -> Slot:
         course = self._courses.setdefault(key, _SlotHistory())
-        task = counting_task(tasks)
+        task = state.task
         hostname = "" if task.slot else self._hostname(task.node_id)
-        slot = Slot(self._name_of(task), task, hostname=hostname, is_done=is_done(task))
+        slot = Slot(self._name_of(task), task, state.phase, hostname)
         # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
         stopped = [
             age_order(t)
-            for t in tasks
+            for t in state.tasks
             if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
         ]
-        recent = (t for t in tasks if not stopped or age_order(t) > max(stopped))
-        failed = [t for t in recent if has_failed(t) and t.id not in course.forgiven]
+        recent = (t for t in state.failures if not stopped or age_order(t) > max(stopped))
+        failed = [t for t in recent if t.id not in course.forgiven]
         if is_running(task):
             # A finished rollout has already watched the tasks that it leaves.
             is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
@@ -406,7 +400,6 @@ class Convergence:
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
         is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
-        slot.is_given_up = has_failed(task) and is_given_up(tasks)
         if is_steady:
             course.forgiven.update(t.id for t in failed)
         else:
@@ -506,7 +499,7 @@ class Convergence:
 
     def _check_given_up(self, status: ConvergenceStatus, now: float) -> None:
         """Raises NotConverged once a task has failed that will not be replaced."""
-        given_up = [slot for slot in status.slots.values() if slot.is_given_up]
+        given_up = [slot for slot in status.slots.values() if slot.phase is Phase.GIVEN_UP]
         is_at_work = is_job(status.service.spec.mode) and any(map(is_desired, self._tasks.values()))
         if not given_up or is_at_work or status.service.update_status.state in ROLLING:
             self._given_up_since = None
@@ -567,7 +560,7 @@ def monitor_of(service: pb.Service) -> float:
 def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
     task = slot.task
     if failed is not None:
-        return f"{describe_outcome(failed, is_given_up=slot.is_given_up)}: {reason_of(failed)}"
+        return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"
     return reason_of(task) if task.status.err else ""
 
 

@@ -1,21 +1,178 @@
-"""How a slot stands: the order of its tasks, which one counts, how each has ended, and what follows. Pure.
+"""How a slot and its update stand: which task counts, how the others have ended, and what follows. Pure.
 
-The orchestrator acts on this, and previews and waiting commands read it. `waits` says what a task waits for.
+The orchestrator acts on `SlotTasks`. Previews, waiting commands, `status` and the dashboard only read it.
+`waits` says what a task waits for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from datetime import timedelta
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
+from functools import cached_property
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import ended_at, has_completed, is_desired, is_desired_up, is_periodic_run
+from swarmlet.api.taskstate import (
+    ended_at,
+    has_completed,
+    is_desired,
+    is_desired_up,
+    is_periodic_run,
+    is_running,
+)
 from swarmlet.rules.stop_settings import grace_period_ns
 
 _OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
 
 Key = tuple[int, str]
 """The number of a replica, or the node of a global service's task."""
+Predicate = Callable[[pb.Task], bool]
+
+
+class Phase(Enum):
+    """How a slot stands."""
+
+    RUNNING = auto()
+    DONE = auto()
+    """Its task has succeeded, and nothing is to follow it soon."""
+    WAITING = auto()
+    """Its task is wanted, and does not run yet."""
+    EMPTY = auto()
+    """Its task has ended or was told to, and has no successor yet."""
+    GIVEN_UP = auto()
+    """Its task has failed, and the restart policy wants no other."""
+
+
+class Progress(Enum):
+    """How far a slot is with the update."""
+
+    OUTDATED = auto()
+    """Serves, by a task of another revision."""
+    IDLE = auto()
+    """Of another revision, and nothing in it serves."""
+    CHANGING = auto()
+    """Its new task has not run yet."""
+    DONE = auto()
+
+
+class SlotTasks:
+    """The tasks of one slot at one moment, at least one. Without `is_outdated`, all are up to date."""
+
+    def __init__(self, tasks: Sequence[pb.Task], is_outdated: Predicate = lambda _: False) -> None:
+        self.tasks = sorted(tasks, key=age_order) if len(tasks) > 1 else list(tasks)
+        """From the oldest to the newest."""
+        self.current: list[pb.Task] = []
+        """Wanted up, and up to date with the service."""
+        self.outdated: list[pb.Task] = []
+        """Wanted up, but of another revision."""
+        self._is_outdated = is_outdated
+        for task in filter(is_desired_up, self.tasks):
+            (self.outdated if is_outdated(task) else self.current).append(task)
+
+    @property
+    def newest(self) -> pb.Task:
+        return self.tasks[-1]
+
+    @property
+    def number(self) -> int:
+        return self.newest.slot
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether it counts as one of the service's replicas: it has a task, or is to get no other."""
+        return bool(self.current or self.outdated) or is_given_up(self.tasks)
+
+    @cached_property
+    def task(self) -> pb.Task:
+        """The completed task of a job, else the wanted task that has come farthest, else the last one."""
+        kept = [task for task in self.tasks if task.desired_state != pb.TASK_STATE_REMOVE] or self.tasks
+        begun = [task for task in kept if task.status.state >= pb.TASK_STATE_RUNNING]
+        completed, desired = list(filter(has_completed, kept)), list(filter(is_desired, kept))
+        if (
+            begun
+            and is_periodic_run(begun[-1])
+            and all(t.desired_state == pb.TASK_STATE_READY for t in desired)
+        ):
+            # The next task only waits for its turn.
+            return begun[-1]
+        return max(reversed(completed or desired), key=lambda task: task.status.state, default=kept[-1])
+
+    @cached_property
+    def phase(self) -> Phase:
+        if is_running(self.task):
+            return Phase.RUNNING
+        if is_done(self.task):
+            return Phase.DONE
+        if is_awaited(self.task):
+            return Phase.WAITING
+        return Phase.GIVEN_UP if has_failed(self.task) and is_given_up(self.tasks) else Phase.EMPTY
+
+    @cached_property
+    def awaited(self) -> pb.Task | None:
+        """The task that is yet to start, also beside one that runs."""
+        return next(filter(is_awaited, reversed(self.tasks)), None)
+
+    @cached_property
+    def failures(self) -> list[pb.Task]:
+        return list(filter(has_failed, self.tasks))
+
+    @cached_property
+    def errors(self) -> list[pb.Task]:
+        """The tasks that are over, or no longer wanted, and say why."""
+        return [task for task in self.tasks if task.status.err and not is_desired(task)]
+
+    @cached_property
+    def has_lost_task(self) -> bool:
+        """Whether a task ran when its node went down, and may still do so."""
+        return any(t.status.state == pb.TASK_STATE_RUNNING and t.HasField("node_lost_at") for t in self.tasks)
+
+    @cached_property
+    def next_run(self) -> datetime | None:
+        """When the command is repeated, if its last run was a periodic one."""
+        last = next((t for t in reversed(self.tasks) if is_running(t) or t.status.state in _OWN_ENDS), None)
+        if last is None or not is_periodic_run(last) or has_completed(last):
+            return None
+        return ended_at(last) + timedelta(microseconds=last.spec.restart_policy.delay_ns / 1000)
+
+    # ---- its update
+
+    @cached_property
+    def recent(self) -> list[pb.Task]:
+        """The tasks after the last one of another revision. Earlier ones may be of an update long ago."""
+        since = max((i + 1 for i, task in enumerate(self.tasks) if self._is_outdated(task)), default=0)
+        return self.tasks[since:]
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether it has had a task of another revision."""
+        return len(self.recent) < len(self.tasks)
+
+    def attempts(self, is_healthy: Predicate = is_desired) -> list[pb.Task]:
+        """The tasks that show how the service's revision fares here. A healthy task runs, or can."""
+        # The task that serves may be older, if an update was reverted before the new task took over.
+        tasks = [*self.recent, *self.current[:1]]
+        if any(is_healthy(old) and old.status.state >= pb.TASK_STATE_STARTING for old in self.outdated):
+            # A new task that lost its node before it took over has not changed the slot.
+            return [t for t in tasks if ended_by_itself(t) or (is_desired(t) and is_healthy(t))]
+        return tasks
+
+    def progress(self, is_healthy: Predicate = is_desired) -> Progress:
+        if self.current:
+            is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_healthy)))
+            return Progress.CHANGING if is_changing else Progress.DONE
+        if not self.outdated:
+            return Progress.DONE if self.recent else Progress.IDLE
+        serves = is_running(self.outdated[0]) and is_healthy(self.outdated[0])
+        return Progress.OUTDATED if serves else Progress.IDLE
+
+
+def group_slots(tasks: Iterable[pb.Task], is_outdated: Predicate = lambda _: False) -> list[SlotTasks]:
+    """Sorts tasks into their slots, by service and number. One-off tasks have none."""
+    slots: dict[tuple[str, Key], list[pb.Task]] = {}
+    for task in tasks:
+        if not task.one_off and task.desired_state != pb.TASK_STATE_REMOVE:
+            slots.setdefault((task.service_id, slot_of(task)), []).append(task)
+    return [SlotTasks(slots[key], is_outdated) for key in sorted(slots)]
 
 
 def slot_of(task: pb.Task) -> Key:
@@ -30,30 +187,6 @@ def age_order(task: pb.Task) -> tuple[int, int, int, int, str]:
     """
     created = task.created_at
     return (task.spec_version.index, task.job_iteration.index, created.seconds, created.nanos, task.id)
-
-
-def counting_task(tasks: Sequence[pb.Task]) -> pb.Task:
-    """The completed task of a job, else the wanted task that has come farthest, else the last one."""
-    completed = [task for task in tasks if has_completed(task)]
-    desired = [task for task in tasks if is_desired(task)]
-    last = max(
-        (task for task in tasks if task.desired_state != pb.TASK_STATE_READY), key=age_order, default=None
-    )
-    if last is not None and is_periodic_run(last):
-        # The next task only waits for its turn.
-        return last
-    if completed or desired:
-        return max(completed or desired, key=lambda task: (task.status.state, age_order(task)))
-    return max(tasks, key=age_order)
-
-
-def counting_tasks(tasks: Iterable[pb.Task]) -> list[pb.Task]:
-    """Returns the task that counts in each slot of each service. One-off tasks have no slot."""
-    slots: dict[tuple[str, Key], list[pb.Task]] = {}
-    for task in tasks:
-        if not task.one_off and task.desired_state != pb.TASK_STATE_REMOVE:
-            slots.setdefault((task.service_id, slot_of(task)), []).append(task)
-    return [counting_task(slot) for slot in slots.values()]
 
 
 def is_awaited(task: pb.Task) -> bool:
@@ -80,6 +213,18 @@ def has_timed_out(task: pb.Task) -> bool:
 def ended_by_itself(task: pb.Task) -> bool:
     """Whether the task ended without being told to, and without losing its node or its engine."""
     return task.status.state in _OWN_ENDS and not task.status.interrupted
+
+
+def reached_running_at(task: pb.Task) -> datetime | None:
+    """Returns when the task first ran, or ended by itself without having run; else None.
+
+    A task that was stopped before it ran, as by a drain, has shown nothing about its revision.
+    """
+    if task.status.state < pb.TASK_STATE_RUNNING:
+        return None
+    if task.HasField("running_since"):
+        return task.running_since.ToDatetime(UTC)
+    return ended_at(task) if task.status.state == pb.TASK_STATE_RUNNING or ended_by_itself(task) else None
 
 
 def is_given_up(slot: Sequence[pb.Task]) -> bool:

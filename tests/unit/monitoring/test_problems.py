@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
 
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word
 from swarmlet.monitoring.problems.detection import (
     CRITICAL,
     WARNING,
     health_of,
     node_problem,
     port_problem,
-    service_problem,
 )
 from swarmlet.monitoring.problems.gaps import gap_problem
-from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
-from swarmlet.monitoring.rows import node_row, service_row, task_row
+from swarmlet.monitoring.rows import node_row, service_row
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+from swarmlet.rules.convergence.slot_tasks import group_slots
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_job, a_node, a_service, a_task
 
@@ -29,45 +28,81 @@ LATE = "A task has not started within 30 s, and reports no error."
 ENDED = "A task is missing, and none has been created in its place."
 
 
-def a_row(service: pb.Service, state: str, *, error: str = "", ago: float = 1, **more: Any) -> dict[str, Any]:
-    task = a_task(service, node_id="one")
-    task.spec_version.CopyFrom(service.spec_version)
-    return {
-        **task_row(task),
-        "state": state,
-        "error": error,
-        "since": NOW_SECONDS - ago,
-        "created": NOW_SECONDS - ago,
-        **more,
-    }
+def task_of(service, state, *, error="", ago=1, slot=1, desired="running", node="one", **fields):
+    states = by_word(pb.TaskState)
+    task = a_task(service, slot, states[state], states[desired], node, **fields)
+    task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
+    task.status.err = error
+    task.status.timestamp.FromDatetime(NOW - timedelta(seconds=ago))
+    task.created_at.CopyFrom(task.status.timestamp)
+    return task
 
 
-def judged(service: pb.Service, *tasks: dict[str, Any]) -> tuple[str, str, str] | None:
-    row = service_row(service)
-    health = health_of(row, tasks, NOW_SECONDS)
-    if row["iteration"] is None:
-        found = service_problem(row, health, NOW_SECONDS)
-    else:
-        found = job_problem(row, health, tasks, NOW_SECONDS)
+def shown(service, *tasks):
+    view_model = ViewModel({**NO_STANDING, "leader": "one"})
+    view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (service, *tasks))
+    view_model.changes(NOW_SECONDS)
+    return view_model
+
+
+def problem_of(service, *tasks):
+    return next(iter(shown(service, *tasks).problems), None)
+
+
+def judged(service, *tasks):
+    found = problem_of(service, *tasks)
     return None if found is None else (found.severity, found.title, found.reason)
 
 
 def test_a_service_that_runs_or_just_starts_is_no_problem() -> None:
     service = a_service("web", replicas=2)
 
-    assert judged(service, a_row(service, "running"), a_row(service, "running", slot=2)) is None
-    assert judged(service, a_row(service, "preparing"), a_row(service, "preparing", slot=2)) is None
+    assert judged(service, task_of(service, "running"), task_of(service, "running", slot=2)) is None
+    assert judged(service, task_of(service, "preparing"), task_of(service, "preparing", slot=2)) is None
     assert judged(a_service("web", replicas=0)) is None
+
+
+def test_what_is_no_problem_but_not_at_rest_is_under_way():
+    service = a_service("web")
+    running, starting = task_of(service, "running"), task_of(service, "preparing")
+
+    assert shown(service, running).under_way(NOW_SECONDS) == []
+    assert shown(service, starting).under_way(NOW_SECONDS) == ["the start of web, 0 of 1 running"]
+    service.previous_spec.CopyFrom(service.spec)
+    service.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
+    assert shown(service, running).under_way(NOW_SECONDS) == ["the rollback of web, 1 of 1 running"]
+    assert judged(service, running) is None
+
+
+def test_two_tasks_of_one_slot_do_not_make_up_for_another_slot():
+    service = a_service("web", replicas=2)
+    both = [task_of(service, "running"), task_of(service, "running")]
+
+    found = judged(service, *both, task_of(service, "pending", slot=2, ago=31))
+
+    assert found == (WARNING, "web has 1 of 2 running", LATE)
+
+
+def test_a_service_on_a_silent_node_is_not_said_to_have_stopped():
+    service = a_service("db")
+    lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
+
+    assert judged(service, lost, an_unplaced_task(service))[:2] == (
+        CRITICAL,
+        "Whether db still runs is not known",
+    )
+    lost.status.state = pb.TASK_STATE_FAILED
+    assert judged(service, lost, an_unplaced_task(service))[:2] == (CRITICAL, "db does not run")
 
 
 def test_what_does_not_run_says_why_in_full() -> None:
     service = a_service("web", replicas=2)
     reason = "No such image: web:typo " * 50
-    failed = a_row(service, "rejected", error=reason, desired="shutdown")
-    waiting = a_row(service, "ready", desired="ready")
+    failed = task_of(service, "rejected", error=reason, desired="shutdown")
+    waiting = task_of(service, "ready", desired="ready")
 
     assert judged(service, failed, waiting) == (CRITICAL, "web does not run", reason)
-    assert judged(service, failed, a_row(service, "running", slot=2)) == (
+    assert judged(service, failed, task_of(service, "running", slot=2)) == (
         WARNING,
         "web has 1 of 2 running",
         reason,
@@ -80,27 +115,27 @@ def a_migration(condition=pb.RESTART_CONDITION_NONE, **options):
     return service
 
 
-def a_success(service, *, ago=600, **more):
-    task = a_task(service, 1, pb.TASK_STATE_COMPLETE, desired=pb.TASK_STATE_SHUTDOWN, node_id="one")
-    task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
-    return {**task_row(task), "since": NOW_SECONDS - ago, "created": NOW_SECONDS - ago - 5, **more}
+def a_success(service, *, ago=600):
+    return task_of(service, "complete", ago=ago, desired="shutdown")
 
 
 @pytest.mark.parametrize("condition", [pb.RESTART_CONDITION_NONE, pb.RESTART_CONDITION_ON_FAILURE])
 def test_a_migration_that_has_completed_is_no_problem_whatever_came_before(condition):
     service = a_migration(condition)
-    failures = [a_row(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (70, 80, 90)]
+    failures = [
+        task_of(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (70, 80, 90)
+    ]
     tasks = [*failures, a_success(service, ago=60)]
 
     assert judged(service, *tasks) is None
-    assert health_of(service_row(service), tasks, NOW_SECONDS).completed == 1
+    assert health_of(service_row(service), group_slots(tasks), NOW_SECONDS).completed == 1
 
 
 @pytest.mark.parametrize(("state", "desired"), [("failed", "shutdown"), ("pending", "running")])
 def test_an_earlier_success_does_not_excuse_the_next_migration(state, desired):
     service = a_migration()
 
-    found = judged(service, a_success(service), a_row(service, state, error="why", ago=60, desired=desired))
+    found = judged(service, a_success(service), task_of(service, state, error="why", ago=60, desired=desired))
 
     assert found == (CRITICAL, "migrate does not run", "why")
 
@@ -114,24 +149,20 @@ def test_a_server_is_missed_although_it_has_ended_with_success():
         assert judged(service, a_success(service)) == (CRITICAL, "migrate does not run", ENDED)
 
 
-def test_a_service_fails_since_the_first_of_its_failures_in_a_row():
+def test_a_service_fails_since_the_first_of_its_failures_in_task_of():
     service = a_service("web")
-    row = service_row(service)
     tasks = [
-        a_row(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (7, 60, 120, 9000)
+        task_of(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (7, 60, 120, 9000)
     ]
 
-    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+    found = problem_of(service, *tasks)
 
     assert found.since == NOW_SECONDS - 120
 
 
 def a_nightly_run(service, *, ago):
     service.spec.task_template.restart_policy.delay_ns = 86_400 * 10**9
-    task = a_task(service, node_id="one")
-    task.endpoint.spec.CopyFrom(service.spec.endpoint_spec)
-    task.status.state, task.desired_state = pb.TASK_STATE_COMPLETE, pb.TASK_STATE_SHUTDOWN
-    return {**task_row(task), "since": NOW_SECONDS - ago, "created": NOW_SECONDS - ago - 5}
+    return a_success(service, ago=ago + 1)
 
 
 @pytest.mark.parametrize(
@@ -141,16 +172,16 @@ def a_nightly_run(service, *, ago):
 def test_a_command_that_a_restart_delay_repeats_is_missed_only_after_its_time(ago, state, is_missed):
     service = a_service("dump")
 
-    found = judged(service, a_nightly_run(service, ago=ago), a_row(service, state, ago=ago))
+    found = judged(service, a_nightly_run(service, ago=ago), task_of(service, state, ago=ago))
 
     assert found == ((CRITICAL, "dump does not run", LATE) if is_missed else None)
 
 
 def test_a_repeated_command_whose_last_run_has_failed_is_a_problem():
     service = a_service("dump")
-    failed = a_row(service, "failed", error="exit 1", ago=600, desired="shutdown")
+    failed = task_of(service, "failed", error="exit 1", ago=600, desired="shutdown")
 
-    found = judged(service, failed, a_nightly_run(service, ago=3600), a_row(service, "ready", ago=600))
+    found = judged(service, failed, a_nightly_run(service, ago=3600), task_of(service, "ready", ago=600))
 
     assert found == (CRITICAL, "dump does not run", "exit 1")
 
@@ -160,7 +191,7 @@ def test_a_server_that_has_ended_is_missed_whatever_its_restart_delay(kind):
     service = a_service("web")
     getattr(service.spec.endpoint_spec, kind).add()
 
-    found = judged(service, a_nightly_run(service, ago=60), a_row(service, "ready", ago=60))
+    found = judged(service, a_nightly_run(service, ago=60), task_of(service, "ready", ago=60))
 
     assert found == (CRITICAL, "web does not run", LATE)
 
@@ -168,29 +199,29 @@ def test_a_server_that_has_ended_is_missed_whatever_its_restart_delay(kind):
 def test_a_task_that_starts_for_long_is_missed() -> None:
     service = a_service("web")
 
-    assert judged(service, a_row(service, "pending", ago=31)) == (CRITICAL, "web does not run", LATE)
+    assert judged(service, task_of(service, "pending", ago=31)) == (CRITICAL, "web does not run", LATE)
 
 
 def test_a_service_that_was_just_scaled_is_given_time_to_get_its_tasks() -> None:
     service = a_service("web", replicas=2)
     service.updated_at.FromDatetime(NOW - timedelta(seconds=1))
-    assert judged(service, a_row(service, "running", ago=600)) is None
+    assert judged(service, task_of(service, "running", ago=600)) is None
 
     service.updated_at.FromDatetime(NOW - timedelta(seconds=31))
-    assert judged(service, a_row(service, "running", ago=600)) == (WARNING, "web has 1 of 2 running", ENDED)
+    assert judged(service, task_of(service, "running", ago=600)) == (WARNING, "web has 1 of 2 running", ENDED)
 
 
 def test_a_failure_of_long_ago_is_not_why_a_task_starts_now() -> None:
     service = a_service("web", replicas=2)
     service.updated_at.FromDatetime(NOW - timedelta(days=2))
     before = [
-        a_row(service, "failed", error="exit 137", ago=86_400, desired="shutdown"),
-        a_row(service, "running", ago=86_400),
+        task_of(service, "failed", error="exit 137", ago=86_400, desired="shutdown"),
+        task_of(service, "running", ago=86_400),
     ]
 
     # As when the node of the other one is drained.
-    assert judged(service, *before, a_row(service, "preparing", slot=2)) is None
-    slow = a_row(service, "preparing", slot=2, ago=31)
+    assert judged(service, *before, task_of(service, "preparing", slot=2)) is None
+    slow = task_of(service, "preparing", slot=2, ago=31)
     assert judged(service, *before, slow) == (WARNING, "web has 1 of 2 running", LATE)
 
     service.updated_at.FromDatetime(NOW - timedelta(seconds=1))
@@ -201,7 +232,7 @@ def test_a_paused_update_is_named_with_what_failed() -> None:
     service = a_service("web")
     service.update_status.state = pb.UPDATE_STATE_PAUSED
     service.update_status.message = "update paused due to failure or early termination of task x"
-    tasks = [a_row(service, "running"), a_row(service, "failed", error="exit 1", desired="shutdown")]
+    tasks = [task_of(service, "running"), task_of(service, "failed", error="exit 1", desired="shutdown")]
 
     assert judged(service, *tasks) == (
         WARNING,
@@ -213,18 +244,24 @@ def test_a_paused_update_is_named_with_what_failed() -> None:
 def test_a_missing_replica_that_holds_an_update_up_is_one_problem() -> None:
     service = a_service("etcd", replicas=2)
     service.budget_wait.reason, service.budget_wait.is_stalled = "etcd.2 keeps running", True
-    tasks = [a_row(service, "failed", error="exit 1", desired="shutdown"), a_row(service, "running", slot=2)]
+    tasks = [
+        task_of(service, "failed", error="exit 1", desired="shutdown"),
+        task_of(service, "running", slot=2),
+    ]
 
     assert judged(service, *tasks) == (WARNING, "etcd has 1 of 2 running", "exit 1\netcd.2 keeps running.")
 
 
 def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> None:
     service = a_service("web")
-    old = [a_row(service, "failed", error="exit 1", desired="shutdown", version=0) for _ in range(5)]
-    new = [a_row(service, "failed", error="exit 1", desired="shutdown") for _ in range(3)]
+    old = [
+        task_of(service, "failed", error="exit 1", desired="shutdown", spec_version={"index": 7})
+        for _ in range(5)
+    ]
+    new = [task_of(service, "failed", error="exit 1", desired="shutdown") for _ in range(3)]
 
-    assert judged(service, a_row(service, "running"), *old) is None
-    assert judged(service, a_row(service, "running"), *new) == (
+    assert judged(service, task_of(service, "running"), *old) is None
+    assert judged(service, task_of(service, "running"), *new) == (
         WARNING,
         "web keeps failing, 1 of 1 running",
         "exit 1",
@@ -233,15 +270,18 @@ def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> 
 
 def test_tasks_that_ended_with_their_nodes_are_not_held_against_the_service() -> None:
     service = a_service("web")
-    lost = [a_row(service, "failed", error="power", desired="shutdown", interrupted=True) for _ in range(3)]
+    lost = [
+        task_of(service, "failed", error="power", desired="shutdown", status={"interrupted": True})
+        for _ in range(3)
+    ]
 
-    assert judged(service, a_row(service, "running"), *lost) is None
+    assert judged(service, task_of(service, "running"), *lost) is None
 
 
 def test_a_job_is_a_problem_when_it_fails_and_none_when_it_is_done() -> None:
     job = a_job("backup")
-    done = a_row(job, "complete", iteration=0, desired="complete")
-    failed = a_row(job, "failed", iteration=0, error="exit 2", desired="shutdown")
+    done = task_of(job, "complete", job_iteration={}, desired="complete")
+    failed = task_of(job, "failed", job_iteration={}, error="exit 2", desired="shutdown")
 
     assert judged(job, done, failed) is None
     assert judged(job, failed) == (WARNING, "Job backup fails", "exit 2")
@@ -251,12 +291,12 @@ def test_a_job_on_every_node_counts_the_nodes_where_it_is_done_or_has_failed() -
     job = a_service("backup", mode=pb.ServiceMode(global_job=pb.GlobalJobMode()))
     job.job_status.job_iteration.SetInParent()
     tasks = [
-        a_row(job, "complete", iteration=0, desired="complete", slot=0, node="one"),
-        a_row(job, "complete", iteration=0, desired="complete", slot=0, node="two"),
-        a_row(job, "failed", iteration=0, desired="shutdown", slot=0, node="three", error="exit 2"),
+        task_of(job, "complete", job_iteration={}, desired="complete", slot=0, node="one"),
+        task_of(job, "complete", job_iteration={}, desired="complete", slot=0, node="two"),
+        task_of(job, "failed", job_iteration={}, desired="shutdown", slot=0, node="three", error="exit 2"),
     ]
 
-    health = health_of(service_row(job), tasks, NOW_SECONDS)
+    health = health_of(service_row(job), group_slots(tasks), NOW_SECONDS)
 
     assert (health.completed, health.wanted) == (2, 3)
     assert judged(job, *tasks) == (WARNING, "Job backup fails", "exit 2")
@@ -310,17 +350,14 @@ def an_updated_service(state: pb.UpdateState.ValueType, *, ago: float = 120) -> 
     return service
 
 
-def offers_rollback(service: pb.Service, *tasks: dict[str, Any]) -> bool:
-    row = service_row(service)
-    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+def offers_rollback(service: pb.Service, *tasks: pb.Task) -> bool:
+    found = problem_of(service, *tasks)
     assert found is not None
     return bool(found.facts["undo"])
 
 
-def an_unplaced_row(service: pb.Service) -> dict[str, Any]:
-    row = a_row(service, "pending", error="no suitable node")
-    del row["node"]
-    return row
+def an_unplaced_task(service):
+    return task_of(service, "pending", error="no suitable node", node="")
 
 
 @pytest.mark.parametrize("state", [pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_UPDATING])
@@ -328,10 +365,12 @@ def test_a_service_whose_node_is_down_is_not_to_be_rolled_back(
     state: pb.UpdateState.ValueType,
 ) -> None:
     service = an_updated_service(state)
-    row = service_row(service)
-    tasks = [a_row(service, "running", desired="shutdown", ago=125), an_unplaced_row(service)]
+    tasks = [
+        task_of(service, "running", desired="shutdown", ago=125, node_lost_at=NOW),
+        an_unplaced_task(service),
+    ]
 
-    found = service_problem(row, health_of(row, tasks, NOW_SECONDS), NOW_SECONDS)
+    found = problem_of(service, *tasks)
 
     assert found is not None and not found.facts["undo"]
 
@@ -351,7 +390,7 @@ def test_failing_tasks_are_blamed_on_a_recent_update_only(
     state: pb.UpdateState.ValueType, ago: float, is_offered: bool
 ) -> None:
     service = an_updated_service(state, ago=ago)
-    failed = a_row(service, "failed", error="exit 1", desired="shutdown")
+    failed = task_of(service, "failed", error="exit 1", desired="shutdown")
 
     assert offers_rollback(service, failed) == is_offered
     # Scaling, for example.
@@ -362,7 +401,7 @@ def test_failing_tasks_are_blamed_on_a_recent_update_only(
 def test_an_update_whose_tasks_never_found_a_node_is_blamed() -> None:
     service = an_updated_service(pb.UPDATE_STATE_COMPLETED)
 
-    assert offers_rollback(service, an_unplaced_row(service))
+    assert offers_rollback(service, an_unplaced_task(service))
 
 
 def test_paused_schedules_are_a_problem() -> None:

@@ -14,7 +14,6 @@ from swarmlet.manager.orchestrator.tasks import (
     mode_of,
     new_task,
     node_fit_of,
-    reached_running_at,
     slot_is_free,
     start_prepared,
     stop,
@@ -22,7 +21,7 @@ from swarmlet.manager.orchestrator.tasks import (
     unchanged_service,
     was_assigned,
 )
-from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
+from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself, reached_running_at
 from tests.builders import (
     NOW,
     a_cluster,
