@@ -39,7 +39,7 @@ POLL_SECONDS: Final = 1.0
 """The pause between looks at the group of managers, and at problems that only show after a while."""
 _RETRY_SECONDS: Final = 1.0
 _LINGER_SECONDS: Final = 10.0
-EVENTS_AT_ONCE: Final = 300
+EVENTS_AT_ONCE: Final = 150
 """Events handled before other work gets a turn on the event loop: some 10 ms."""
 PACKED_FROM_BYTES: Final = 16 * 1024
 

@@ -73,7 +73,7 @@ class Rollouts:
         if not is_gone:
             tasks.append(deepcopy(task) if is_awaited(task) else _without_spec(task))
         if tasks:
-            slots[key] = SlotTasks(tasks)
+            slots[key] = SlotTasks(tasks).evaluated()
         else:
             slots.pop(key, None)
         if not slots:
@@ -115,21 +115,21 @@ class Rollouts:
             found[task["id"]] = OLD if verdicts[key] else NEW
         return found
 
-    def progress(self, service: Row, revisions: Mapping[str, str]) -> Row:
+    def progress(self, service: Row, tasks: Collection[Row], revisions: Mapping[str, str]) -> Row:
         """Returns what the page shows of an update under way."""
 
         def is_old(task: pb.Task) -> bool:
             return revisions[task.id] == OLD
 
         slots, started = self.slots(service["id"]), service["update"]["started"]
-        running = (t for slot in slots for t in slot.tasks if t.status.state == pb.TASK_STATE_RUNNING)
-        new = [task for slot in slots for task in slot.current if is_desired(task) and not is_old(task)]
-        failed = (task for slot in slots for task in failed_tasks(slot) if not is_old(task))
+        # What a lost node has last reported is not known to run.
+        old = [t for t in tasks if t.get("revision") == OLD and t["state"] == "running" and "lostAt" not in t]
+        new = [task for slot in slots for task in slot.current if not is_old(task) and is_desired(task)]
+        failed = (t for slot in slots if slot.failures for t in failed_tasks(slot) if not is_old(t))
         progress = (SlotTasks(slot.tasks, is_old).progress() for slot in slots)
         spec, waits = self._services[service["id"]].spec, self.waits(service["id"])
         return {
-            # What a lost node has last reported is not known to run.
-            "old": sum(is_old(task) and not task.HasField("node_lost_at") for task in running),
+            "old": len(old),
             "new": len(new),
             "healthy": sum(map(is_running, new)),
             "failed": sum(since_of(task) >= started for task in failed),

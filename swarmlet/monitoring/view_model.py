@@ -213,7 +213,7 @@ class ViewModel:
                 self._write("task", task)
                 self._changed["task"].add(task["id"])
         if is_under_way(service):
-            self._progress[service["id"]] = self._rollouts.progress(service, revisions)
+            self._progress[service["id"]] = self._rollouts.progress(service, tasks, revisions)
 
     def _evaluate_service(
         self, service: Row, now: float, moved: Mapping[str, float], holders: Holders

@@ -106,7 +106,7 @@ async def _take_of_changes(lab: Commands, page: Page, origin: str) -> None:
     lab.create("shop_db", "--constraint", "node.hostname==manager3", "postgres:17", "sleep", "3600")
     lab.lab("kill", "manager3")
     await page.go(origin)
-    await page.sees("shop_db does not run")
+    await page.sees("Whether shop_db still runs")
     await page.sees("Moved:")
     await page.until("!document.querySelector('.figures')?.innerText.includes('…')")
     await page.picture(PICTURES / "failover.png")

@@ -326,7 +326,7 @@ async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_
 
         lab.lab("kill", "manager3")
 
-        await page.until("document.querySelector('.consequences')?.innerText.includes('pinned does not run')")
+        await page.until("document.querySelector('.consequences')?.innerText.includes('pinned still runs')")
         await page.sees("One thing needs you")
         assert "Roll back" not in await page.run("document.querySelector('.problems').innerText")
         await page.sees("Node manager3 is down")

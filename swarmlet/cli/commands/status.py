@@ -37,8 +37,8 @@ _NOT_CURRENT = "This is the last state that this manager knows; no leader has co
 def status(ctx: click.Context, template: str | None) -> None:
     """Show the problems of the swarm
 
-    Prints what the dashboard lists, each problem with its cause and its remedy. The exit status is 0 if all
-    is well, and 1 if there is a problem or if that cannot be known.
+    Prints what the dashboard lists, each problem with its cause and its remedy. The exit status is 0 if there
+    is none, and 1 if there is one or if that cannot be known.
     """
     report = _report(ctx.obj)
     is_well = report.is_current and not report.problems

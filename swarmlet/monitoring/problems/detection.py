@@ -180,6 +180,11 @@ def health_of(
     failures: list[pb.Task] = []
     explaining: list[pb.Task] = []
     for slot in slots:
+        if slot.phase is Phase.RUNNING and not (slot.awaited or slot.failures or slot.errors):
+            # Nearly all are like this.
+            health.running += 1
+            health.wanted += 1
+            continue
         is_completed = _is_completed(slot, now)
         health.running += slot.phase is Phase.RUNNING
         health.completed += is_completed

@@ -134,6 +134,11 @@ class SlotTasks:
             return None
         return ended_at(last) + timedelta(microseconds=last.spec.restart_policy.delay_ns / 1000)
 
+    def evaluated(self) -> SlotTasks:
+        """Works out now what is otherwise left until it is read, so that thousands can be read at once."""
+        _ = self.phase, self.awaited, self.failures, self.errors, self.next_run
+        return self
+
     # ---- its update
 
     @cached_property
