@@ -136,7 +136,8 @@ async def removal_order(
         # Managers without a history know no dependencies.
         with suppress(SwarmletError):
             needs = needed_services(await read_histories(cluster, stack), stack)
-    groups, rest = [], list(services)
+    groups: list[list[pb.Service]] = []
+    rest = list(services)
     while True:
         needed = {need for service in rest for need in needs.get(service.spec.name, ())}
         first = [service for service in rest if service.spec.name not in needed]

@@ -28,7 +28,7 @@ def test_status_names_each_cause_once_and_never_says_that_all_is_well_in_doubt()
         assert "run this command on a manager" in lab.swarmlet("status", node="worker1", fails=True)
 
         lab.lab("kill", victim)
-        lab.until(lambda: "bound does not run" in str(report()), "the service is missed")
+        lab.until(lambda: "Whether bound still runs" in str(report()), "the service is missed")
 
         (found,) = report()["Problems"]
         assert (found["Kind"], found["Title"]) == ("node", f"Node {victim} is down")

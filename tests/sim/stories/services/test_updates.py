@@ -154,6 +154,22 @@ async def test_an_update_whose_new_task_never_gets_healthy_becomes_a_problem(ope
 
 
 @story(on_workers)
+async def test_status_names_a_start_and_a_rollback_and_says_that_all_is_well_only_afterwards(operator):
+    async def check(line, under_way):
+        await operator.run(line)
+        await asyncio.sleep(0.5)
+        during = await operator.run("status")
+        assert during.status == 0 and during.stdout.startswith("No problem so far")
+        assert f"Under way: {under_way}" in during.stdout
+        await operator.until_at_rest()
+        assert (await operator.run("status")).stdout.startswith("All is well")
+
+    await check(f"{CREATE} ok:1", "the start of web, 0 of 1 running")
+    await check(f"{UPDATE} --image ok:2 web", "the update of web")
+    await check("service rollback -d web", "the rollback of web")
+
+
+@story(on_workers)
 async def test_every_display_names_the_old_task_that_does_not_end_and_its_node(operator):
     await operator.run(f"{CREATE} --stop-grace-period 1h --constraint node.hostname==w1 slowstop:1")
     await operator.until_at_rest()
