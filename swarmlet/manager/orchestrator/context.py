@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
+from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported, awaited_service
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.convergence.slot_tasks import age_order
+from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order
 from swarmlet.rules.revision import Revision, is_held_back
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
@@ -106,13 +105,6 @@ class PlanContext:
         """The name of a missing dependency that keeps tasks from starting; empty if there is none."""
         return awaited_service(self.view, self.service, self._has_reported)
 
-    def leftovers(self, volumes: Iterable[str]) -> list[pb.Task]:
-        """Returns the tasks of removed services that are still stopping and have one of the volumes."""
-        users = [
-            self.clock.task(task) for volume in volumes for task in self.view.tasks.find("volume", volume)
-        ]
-        return [t for t in users if is_occupying(t) and self.view.services.get(t.service_id) is None]
-
 
 def _update_config(service: pb.Service) -> pb.UpdateConfig:
     """The settings of the update in progress; without any, Docker's default of one slot at a time."""
@@ -125,37 +117,12 @@ def _update_config(service: pb.Service) -> pb.UpdateConfig:
     return pb.UpdateConfig(parallelism=1)
 
 
-@dataclass(slots=True)
-class SlotTasks:
-    """A slot's tasks, sorted by their part in it."""
-
-    tasks: list[pb.Task]
-    """From the oldest to the newest."""
-    current: list[pb.Task] = field(default_factory=list)
-    """Wanted up, and up to date with the service."""
-    outdated: list[pb.Task] = field(default_factory=list)
-    """Wanted up, but of another revision."""
-
-    @property
-    def newest(self) -> pb.Task:
-        return self.tasks[-1]
-
-    @property
-    def number(self) -> int:
-        return self.newest.slot
-
-
 def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
     """Sorts the tasks of one slot, at least one, into current and outdated ones.
 
     The best of each kind comes first.
     """
-    slot = SlotTasks(list(map(s.clock.task, tasks)))
-    if len(tasks) > 1:
-        slot.tasks.sort(key=age_order)
-    for task in slot.tasks:
-        if is_desired_up(task):
-            (slot.outdated if s.revision.is_outdated(task) else slot.current).append(task)
+    slot = SlotTasks(list(map(s.clock.task, tasks)), s.revision.is_outdated)
     for kind in (slot.current, slot.outdated):
         if len(kind) > 1:
             kind.sort(key=lambda t: _rank(s, t), reverse=True)
