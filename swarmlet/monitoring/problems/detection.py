@@ -23,6 +23,7 @@ from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.convergence.slot_tasks import Phase, SlotTasks
 from swarmlet.rules.convergence.waits import Wait
 from swarmlet.rules.copies import REMEDY
+from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.volumes import volume_names
 
 CRITICAL, WARNING = "critical", "warning"
@@ -125,6 +126,8 @@ class Health:
     """Whether a task waits because of its volumes."""
     inactive_nodes: set[str] = field(default_factory=set)
     """The hostnames of the drained or paused nodes that such tasks wait for."""
+    dependency: str = ""
+    """The name of a service that a task waits for."""
 
     def row(self) -> Row:
         return {
@@ -238,6 +241,7 @@ def _count_awaited(health: Health, task: pb.Task, now: float, move_ends: Mapping
     moves = [move_ends.get(name, 0) for name in volume_names(task)] if move_ends else []
     due_at = max([seconds(task.created_at), *moves])
     health.starting += 1
+    health.dependency = health.dependency or awaited_service_of(task)
     health.waiting_since = min(health.waiting_since or now, due_at)
     if not task.node_id:
         health.unplaced += 1
@@ -382,6 +386,8 @@ def task_advice(name: str, health: Health) -> str:
         return 'Provide what the task waits for. "swarmlet volume ls" shows where its data is.'
     if health.unplaced:
         return "Provide a node that meets what the task needs, or change those needs."
+    if health.dependency:
+        return f'"swarmlet service ps --no-trunc {health.dependency}" shows how its dependency stands.'
     if health.reason_state == "failed":
         return f'"swarmlet service logs {name}" shows what it has printed.'
     if health.reason_state == "rejected":

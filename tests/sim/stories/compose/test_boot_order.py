@@ -180,7 +180,8 @@ async def test_every_display_says_what_the_task_waits_for(shop):
     await asyncio.sleep(15)
 
     assert WAITS in await shop.run("service", "ps", "shop_web")
-    assert WAITS in await shop.run("status", status=1)
+    status = await shop.run("status", status=1)
+    assert WAITS in status and 'shop_db" shows how its dependency stands' in status
     assert (await shop.run("service", "scale", "shop_web=2")).count(WAITS) == 2
     assert WAITS not in await shop.run("service", "ps", "shop_web")
 
