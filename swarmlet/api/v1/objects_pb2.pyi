@@ -3104,6 +3104,7 @@ class Task(_message.Message):
     STOP_GRACE_PERIOD_NS_FIELD_NUMBER: _builtins.int
     STOP_SIGNAL_FIELD_NUMBER: _builtins.int
     AWAITED_SERVICE_FIELD_NUMBER: _builtins.int
+    STARTED_WITHOUT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -3145,6 +3146,8 @@ class Task(_message.Message):
     stop_signal: _builtins.str
     awaited_service: _builtins.str
     """With the desired state Ready: the name of the missing dependency that keeps it from starting."""
+    started_without: _builtins.str
+    """The name of a dependency that was still missing when the wait for it had ended."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -3230,10 +3233,11 @@ class Task(_message.Message):
         stop_grace_period_ns: _builtins.int = ...,
         stop_signal: _builtins.str = ...,
         awaited_service: _builtins.str = ...,
+        started_without: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

@@ -13,7 +13,12 @@ from swarmlet.api.taskstate import is_terminal
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
-from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported, awaited_service
+from swarmlet.manager.orchestrator.dependencies import (
+    HasReported,
+    assume_reported,
+    is_overdue,
+    missing_services,
+)
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order
@@ -101,9 +106,13 @@ class PlanContext:
         return data_of(pb.Task(spec=self.service.spec.task_template))
 
     @cached_property
+    def missing_services(self) -> list[pb.Service]:
+        return missing_services(self.view, self.service, self._has_reported)
+
+    @cached_property
     def awaited_service(self) -> str:
         """The name of a missing dependency that keeps tasks from starting; empty if there is none."""
-        return awaited_service(self.view, self.service, self._has_reported)
+        return next((each.spec.name for each in self.missing_services if not is_overdue(self.view, each)), "")
 
 
 def _update_config(service: pb.Service) -> pb.UpdateConfig:

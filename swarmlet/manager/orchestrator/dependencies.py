@@ -2,7 +2,8 @@
 
 Such a task is prepared, but not started while a service that it depends on is missing. It therefore cannot
 fail for that, and uses up no restart attempt. `absences` counts how long a service has been missing, which
-limits the wait. The order within a deployment is `stack.deployment`'s.
+limits the wait. A task that is started after that uses up no attempt either. The order within a deployment is
+`stack.deployment`'s.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ def assume_reported(_node_id: str) -> bool:
     return True
 
 
-def awaited_service(view: Tables, service: pb.Service, has_reported: HasReported) -> str:
-    """Returns the name of a dependency that the service's tasks must wait for now; empty if there is none."""
-    for other in servers_needed_by(view, service):
-        if not is_missing(view, other, has_reported) or _is_overdue(view, other):
-            continue
-        # Deployments of parts of a stack can leave a cycle, whose services would all wait.
-        if all(each.id != service.id for each in _reachable(view, other, lambda _: True)):
-            return other.spec.name
-    return ""
+def missing_services(view: Tables, service: pb.Service, has_reported: HasReported) -> list[pb.Service]:
+    """Returns the dependencies that do not serve. Tasks wait for those that are not `is_overdue`."""
+    missing = (other for other in servers_needed_by(view, service) if is_missing(view, other, has_reported))
+    # Deployments of parts of a stack can leave a cycle, whose services would all wait.
+    return [
+        other
+        for other in missing
+        if all(each.id != service.id for each in _reachable(view, other, lambda _: True))
+    ]
 
 
 def servers_needed_by(view: Tables, service: pb.Service) -> list[pb.Service]:
@@ -71,7 +72,7 @@ def has_node(view: Tables, service: pb.Service) -> bool:
     return any(task.node_id and _fit(view, task) is NodeFit.FITS for task in tasks)
 
 
-def _is_overdue(view: Tables, service: pb.Service) -> bool:
+def is_overdue(view: Tables, service: pb.Service) -> bool:
     """Whether a missing service has had its time.
 
     Servers are switched off and on one after the other. So the time in which its own was away does not count

@@ -22,7 +22,7 @@ from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
-from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
+from swarmlet.rules.convergence.slot_tasks import age_order, is_attempt
 from swarmlet.rules.rejections import Rejections, cause_of
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
@@ -136,7 +136,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         history.sort(key=age_order)
         attempts = service.spec.task_template.restart_policy.max_attempts
         # The restart policy counts these, even if many others had to leave drained nodes since.
-        counted = [task.id for task in history if attempts and ended_by_itself(task)][-attempts - 1 :]
+        counted = [task.id for task in history if attempts and is_attempt(task)][-attempts - 1 :]
         needed = {*counted, *_excused_rejections(service, tasks)}
         forgotten += (task for task in history[: len(history) - kept] if task.id not in needed)
     return [_forget(task.id) for task in forgotten]

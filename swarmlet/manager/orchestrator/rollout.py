@@ -370,6 +370,8 @@ def _reason(s: PlanContext, failed: pb.Task) -> str:
     hostname = node.description.hostname if node is not None else ""
     name = f"{failed.service_name} on {hostname}" if hostname and not failed.slot else failed.name
     name = name_with_node(name, failed, s.view.nodes.get)
+    if failed.started_without:
+        name = f"{name}, which was started while {failed.started_without} was missing"
     if failed.status.state == pb.TASK_STATE_COMPLETE:
         return f"{name}: ended after its start, with exit code 0"
     return f"{name}: {failed.status.err.strip().rstrip('.') or 'failed without a reason'}"

@@ -100,7 +100,7 @@ def _start_when_due(
         before = []
     until = max((t for old in before if old is not beside and (t := waits_until(s, task, old))), default=None)
     if until is None:
-        plan.edits.append(start_prepared(task.id))
+        plan.edits.append(start_prepared(task.id, next((each.spec.name for each in s.missing_services), "")))
     else:
         plan.requeue_at(until)
 

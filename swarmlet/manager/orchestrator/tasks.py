@@ -228,14 +228,14 @@ def stop(
 
 
 @edit
-def start_prepared(tx: Transaction, task_id: str) -> None:
-    """Lets a task that was prepared ahead go on from READY."""
+def start_prepared(tx: Transaction, task_id: str, missing_service: str = "") -> None:
+    """Lets a task that was prepared ahead go on from READY. It may have to do without a dependency."""
     task = tx.get(pb.Task, task_id)
     if task is None or task.desired_state != pb.TASK_STATE_READY or is_terminal(task.status.state):
         return
     with tx.edit(task) as changed:
         changed.desired_state = target_state(changed)
-        changed.awaited_service = ""
+        changed.awaited_service, changed.started_without = "", missing_service
 
 
 def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> bool:

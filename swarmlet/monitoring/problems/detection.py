@@ -126,6 +126,8 @@ class Health:
     """Whether a task waits because of its volumes."""
     inactive_nodes: set[str] = field(default_factory=set)
     """The hostnames of the drained or paused nodes that such tasks wait for."""
+    given_up: int = 0
+    """Slots that their restart policy leaves empty."""
     dependency: str = ""
     """The name of a service that a task waits for."""
 
@@ -192,6 +194,7 @@ def health_of(
         health.running += slot.phase is Phase.RUNNING
         health.completed += is_completed
         health.wanted += is_completed or bool(slot.current or (is_job and slot.failures))
+        health.given_up += slot.phase is Phase.GIVEN_UP and not is_job
         health.lost += slot.phase is not Phase.RUNNING and slot.has_lost_task
         if slot.awaited is not None and _count_awaited(health, slot.awaited, now, move_ends or {}):
             explaining.append(slot.awaited)
@@ -379,6 +382,11 @@ def _silent_reason(health: Health) -> str:
 
 def task_advice(name: str, health: Health) -> str:
     """Returns what to do about the tasks of a service or job that do not run."""
+    again = f' Its restart policy has given up; "swarmlet service restart {name}" starts it again.'
+    return _first_step(name, health) + (again if health.given_up else "")
+
+
+def _first_step(name: str, health: Health) -> str:
     if health.inactive_nodes:
         commands = (f'"swarmlet node update --availability active {each}"' for each in health.inactive_nodes)
         return f"Let the node with the data take tasks again: {', '.join(sorted(commands))}."

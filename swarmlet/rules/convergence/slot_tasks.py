@@ -221,6 +221,11 @@ def ended_by_itself(task: pb.Task) -> bool:
     return task.status.state in _OWN_ENDS and not task.status.interrupted
 
 
+def is_attempt(task: pb.Task) -> bool:
+    """Whether the task's end counts towards the restart policy's `max_attempts`."""
+    return ended_by_itself(task) and not task.started_without
+
+
 def reached_running_at(task: pb.Task) -> datetime | None:
     """Returns when the task first ran, or ended by itself without having run; else None.
 
@@ -254,7 +259,8 @@ def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:
         return True
     if policy.condition == pb.RESTART_CONDITION_ON_FAILURE and ended.status.state == pb.TASK_STATE_COMPLETE:
         return False
-    return not policy.max_attempts or _attempts_before(ended, slot) < policy.max_attempts
+    is_limited = policy.max_attempts and is_attempt(ended)
+    return not is_limited or _attempts_before(ended, slot) < policy.max_attempts
 
 
 def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
@@ -263,7 +269,7 @@ def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
     since = ended_at(ended) - timedelta(microseconds=window_ns / 1000) if window_ns else None
     return sum(
         task.spec_version == ended.spec_version
-        and ended_by_itself(task)
+        and is_attempt(task)
         and age_order(task) < age_order(ended)
         and (since is None or ended_at(task) > since)
         for task in slot

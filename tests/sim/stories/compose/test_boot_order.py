@@ -200,6 +200,37 @@ async def test_the_wait_ends_after_two_minutes_whatever_the_clock_does(shop):
     assert await shop.until_started("web", 125) > 115
 
 
+@story(shop)
+async def test_tasks_that_start_without_their_database_use_up_no_attempts(shop):
+    await shop.deploy("==w0", web=app("db", on="==w1", restart_policy={"delay": "5s", "max_attempts": 3}))
+    await shop.cut_power()
+    shop.behaviours["web"] = Behaviour(run_seconds=1, exit_code=1)
+    for name in ("m0", "w1"):
+        shop.world.start(name)
+    await asyncio.sleep(180)
+    assert shop.started.count("web") > 4
+
+    shop.world.start("w0")
+    await shop.until(lambda: shop.tasks("db"), 60)
+    shop.behaviours.clear()
+
+    await asyncio.sleep(15)
+    assert shop.tasks("web")
+
+
+@story(shop)
+async def test_status_says_how_to_start_a_service_whose_attempts_are_used_up(shop):
+    await shop.deploy()
+    shop.behaviours["web"] = Behaviour(run_seconds=1, exit_code=1)
+    shop.kill("web")
+    await asyncio.sleep(15)
+    shop.behaviours.clear()
+
+    assert '"swarmlet service restart shop_web"' in await shop.run("status", status=1)
+    await shop.run("service", "restart", "shop_web")
+    assert shop.tasks("web")
+
+
 @story(shop, managers=3, workers=1)
 async def test_a_new_leader_continues_the_wait_and_does_not_begin_it_again(shop):
     await shop.deploy("==w0", web=app("db", on="==w0"))
