@@ -45,6 +45,8 @@ async def site(cluster: Cluster) -> AsyncIterator[None]:
     await cluster.command(
         *("service", "create", "--no-resolve-image", "--name", SERVICE, "--restart-delay", "0s"),
         *("--replicas", str(len(cluster.nodes)), "--publish", f"{PORT}:8000"),
+        # Otherwise, a node whose paths were broken in the row before gets no replica.
+        *("--replicas-max-per-node", "1"),
         *("--env", "NODE={{.Node.Hostname}}", workload.IMAGE, "sh", "-c", _SERVER),
     )
     yield
