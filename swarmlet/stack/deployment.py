@@ -241,7 +241,12 @@ class Deployment:
 
     def _has_other_dependencies(self, change: ServiceChange, service: pb.Service) -> bool:
         dependencies = dependencies_of(self._options(change).get("deployment", pb.Deployment()))
-        return dependencies is not None and dependencies != service.dependencies
+        stack = self._plan.stack
+        # Most stacks have none, and their services stay untouched.
+        is_relevant = service.dependencies.needs or any(
+            (*stack.needs.values(), *stack.left_out_needs.values())
+        )
+        return bool(is_relevant) and dependencies is not None and dependencies != service.dependencies
 
     def _options(self, change: ServiceChange) -> dict[str, Any]:
         """The other fields of the request that creates or updates the service."""
