@@ -361,7 +361,7 @@ def _as_ready(
     changed = pb.Node()
     changed.CopyFrom(node)
     changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=caller.addr))
-    if hello.HasField("clock"):
+    if hello.HasField("clock") and node.status.state != pb.NODE_STATE_DOWN:
         changed.status.clock_offset_seconds = node.status.clock_offset_seconds
     if node.status.HasField("silent_since"):
         gap = _gap(node.status.silent_since.ToDatetime(UTC), now)

@@ -50,7 +50,10 @@ class NodeClocks:
                 self._wake.clear()
                 with suppress(SwarmletError):
                     await self._store.batch(partial(_store_offset, *each) for each in self._changes())
-                if self._changes():
+                # A difference may also end when the leader stores a step of its own clock.
+                if self._changes() or any(
+                    node.status.clock_offset_seconds for node in self._store.view.nodes
+                ):
                     self._wake.set()
         finally:
             self._zeros.clear()

@@ -434,6 +434,9 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         reason = "Its daemon does not respond: the host, its network or the daemon is down."
     if node["downCause"] in ("none", "heartbeat-failure", "not-restarted"):
         advice = 'Start the host, or check its network and "systemctl status swarmlet" there.'
+    if node["downCause"] == "certificate-expired":
+        role = node["role"]
+        advice = f'Correct that with the command that "swarmlet swarm join-token {role}" prints.'
     return Problem(
         CRITICAL if is_down else WARNING,
         "node",

@@ -8,9 +8,11 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
+from swarmlet.manager import leader_clock
 from swarmlet.rules.convergence.slot_tasks import age_order
 from tests.sim.harness.scenario import Scenario, cluster
 from tests.sim.harness.story import story
@@ -217,3 +219,31 @@ async def test_a_daily_job_does_not_run_again(s: Stepping) -> None:
     await asyncio.sleep(130.0)
 
     assert stage.service(job_id).job_status.job_iteration.index == run
+
+
+def offsets(stage: Scenario) -> set[int]:
+    return {node.status.clock_offset_seconds for node in stage.world.leader().store.view.nodes}
+
+
+@story(stepping, {"seconds": 600})
+async def test_no_clock_differs_after_a_step_that_the_leader_was_slow_to_store(s: Stepping) -> None:
+    with mock.patch.object(leader_clock, "PAUSE_SECONDS", 20.0):
+        await s.step()
+        await asyncio.sleep(30.0)
+
+    assert offsets(s.stage) == {0}
+
+
+@story(stepping, {"seconds": 600})
+async def test_a_node_that_returns_is_not_judged_by_the_clock_that_it_had(s: Stepping) -> None:
+    stage = s.stage
+    stage.world.crash("w0")
+    await s.step()
+    await asyncio.sleep(30.0)
+
+    stage.world.start("w0")
+
+    await stage.until(
+        lambda: stage.world.leader().store.view.nodes.get("w0").status.state == pb.NODE_STATE_READY
+    )
+    assert offsets(stage) == {0}
