@@ -182,10 +182,13 @@ def test_ctrl_c_or_sigterm_while_a_machine_boots(place, empty_image, send, numbe
     with subprocess.Popen(lab_up(place, empty_image), start_new_session=True, **pipes) as lab:
         assert lab.stdout.readline() == "booting\n", lab.stderr.read()
         (pid,) = VmLab(layout.load(place)).machine("manager1").pids()
-        assert "-m 512 " in " ".join(psutil.Process(pid).cmdline())
+        # It is empty for a moment while the kernel loads the program.
+        while not (command := psutil.Process(pid).cmdline()):
+            pass
         send(lab.pid, number)
         said = lab.stderr.read().splitlines()
 
+    assert "-m 512 " in " ".join(command)
     assert lab.returncode == 130
     assert said[0].startswith("The machines are emulated")
     assert said[-1] == "Interrupted. No machine is left running."
