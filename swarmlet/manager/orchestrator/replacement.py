@@ -111,9 +111,10 @@ def count_takeovers(s: PlanContext, slots: Iterable[SlotTasks]) -> None:
 
 
 def _is_changing(s: PlanContext, slot: SlotTasks) -> bool:
-    if not slot.current or any(map(s.is_up, slot.outdated)):
+    # The new task may be of an update that this one has overtaken.
+    new = next(iter(slot.current or slot.outdated), None)
+    if new is None or any(s.is_up(task) for task in slot.outdated if task is not new):
         return False
-    new = slot.current[0]
     return bool(new.takes_place_of) and _is_prepared(s, new) and new.status.state < pb.TASK_STATE_RUNNING
 
 

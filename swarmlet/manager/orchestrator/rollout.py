@@ -193,10 +193,13 @@ def _classify_slot(s: PlanContext, slot: SlotTasks) -> _Slot:
         if _waits_for_node(new) and slot.is_replaced and _had_no_node(s, slot):
             # There was no room for it before the update either: no reason to hold the update up.
             return _Slot(slot, Progress.DONE, new, has_no_capacity=True)
+        is_tried_again = slot.is_replaced and bool(earlier) and not now
         progress = Progress.DONE if reached else slot.progress(s.is_healthy)
+        if is_tried_again and any(map(s.is_up, slot.outdated)):
+            # The earlier attempts have left the old task in place, so the slot is still to be changed.
+            progress = Progress.CHANGING
         runs = new.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(new)
         replaced = next((t for t in slot.outdated if runs and s.is_up(t)), None)
-        is_tried_again = slot.is_replaced and bool(earlier) and not now
         reached_at = min(reached, default=None)
         return _Slot(
             slot, progress, new, slot.is_replaced, reached_at, failed, replaced, is_tried_again=is_tried_again

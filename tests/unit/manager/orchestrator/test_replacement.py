@@ -202,6 +202,41 @@ def test_an_image_that_comes_back_takes_down_no_more_than_the_parallelism(monkey
         assert cluster.images() == ["missing:2"] * 6
 
 
+@pytest.mark.parametrize("canaries", [0, 1])
+@pytest.mark.parametrize("then", ["stubborn:1", "stubborn:3"], ids=["back", "on"])
+@pytest.mark.parametrize("after", [1, 5, 8])
+def test_an_update_that_overtakes_another_takes_down_no_more_than_the_parallelism(canaries, then, after):
+    service = a_web(3, image="stubborn:1", parallelism=1, monitor_ns=0)
+    if canaries:
+        service.spec.canary.CopyFrom(pb.Canary(tasks=canaries, wait_ns=SECOND))
+    with settled(service) as cluster:
+        cluster.checks.append(at_least_serving(2))
+        cluster.update_service(image="stubborn:2")
+        cluster.run(after)
+
+        cluster.update_service(image=then)
+        cluster.run(60, until=is_completed(cluster))
+
+        assert cluster.images() == [then] * 3
+
+
+@BOTH_ORDERS
+def test_a_slot_in_which_a_revision_failed_before_takes_its_turn_again(order, monkeypatch: Any) -> None:
+    with settled(a_web(3, order=order, parallelism=1)) as cluster:
+        cluster.update_service(image="missing:2")
+        cluster.run(30, until=is_paused(cluster))
+        cluster.update_service(image="image:1")
+        cluster.run(30)
+        monkeypatch.setitem(BEHAVIOURS, "missing", Behaviour(prepare_seconds=8.0))
+
+        cluster.update_service(image="missing:2")
+        cluster.run(5)
+
+        assert [task.slot for task in cluster.wanted() if task not in cluster.running()] == [1]
+        cluster.run(60, until=is_completed(cluster))
+        assert cluster.images() == ["missing:2"] * 3
+
+
 @BOTH_ORDERS
 def test_an_update_that_no_node_can_take_ends_and_says_why(order: pb.UpdateOrder.ValueType) -> None:
     with settled(a_web(3, order=order)) as cluster:
