@@ -191,7 +191,7 @@ class TaskChecker:
             replacements[new.id].has_waited |= bool(new.status.err)
         elif service is not None and not (old.id or new.one_off or new.HasField("job_iteration")):
             for other in self._in_slot[slot_of(new)].values():
-                is_outdated = _revision(other) != _revision(new)
+                is_outdated = not other.one_off and _revision(other) != _revision(new)
                 if is_outdated and facts.is_serving(other) and self._is_at_home(service, other):
                     replacements[new.id] = _Replacement(_config(service), other.id)
 
