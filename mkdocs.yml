@@ -96,6 +96,7 @@ nav:
   - Explanation:
       - explanation/concepts.md
       - explanation/packets.md
+      - explanation/failover.md
       - explanation/security.md
       - architecture.md
   - Contributing: contributing.md

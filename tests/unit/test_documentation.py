@@ -29,8 +29,9 @@ def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
                 pytest.fail(f"{block}: swarmlet {' '.join(words)}: {error}")
 
 
-def test_architecture_and_limits_name_files_that_there_are() -> None:
-    text = "".join((ROOT / "docs" / page).read_text() for page in ("architecture.md", "reference/limits.md"))
+def test_pages_about_the_code_name_files_that_there_are() -> None:
+    pages = ("architecture.md", "explanation/failover.md", "reference/limits.md")
+    text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     named = set(re.findall(r"`([a-z_]+/[\w./]+)`", text))
     for line in text.splitlines():
         # A name without a directory is beside the file before it.
