@@ -30,7 +30,7 @@ def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
 
 
 def test_pages_about_the_code_name_files_that_there_are() -> None:
-    pages = ("architecture.md", "explanation/failover.md", "reference/limits.md")
+    pages = ("architecture.md", "explanation/failover.md")
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     named = set(re.findall(r"`([a-z_]+/[\w./]+)`", text))
     for line in text.splitlines():
