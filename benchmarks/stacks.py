@@ -32,8 +32,8 @@ from benchmarks.harness import Board, Report, run
 from benchmarks.overlay_lab import SERVICE_LABEL, overlay_lab
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.convergence.convergence import monitor_of
 from swarmlet.lab.cluster import Lab
-from swarmlet.rules.convergence.convergence import monitor_of
 from tests.engine.engine import IMAGE
 
 RATIO_MAX = 1.3

@@ -25,6 +25,7 @@ COVERING = (
     "ca",
     "cli",
     "control",
+    "convergence",
     "engineapi",
     "manager",
     "network",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.rules.backups import frames
+from swarmlet.restic import frames
 from swarmlet.runtime.base import Execution, TaskFailed
 from swarmlet.util.task_set import run_to_completion
 

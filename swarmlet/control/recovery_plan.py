@@ -21,7 +21,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.constraints import parse_constraints
-from swarmlet.rules.convergence.slot_tasks import age_order
+from swarmlet.rules.slot_tasks import age_order
 from swarmlet.rules.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction

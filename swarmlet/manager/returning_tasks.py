@@ -34,8 +34,8 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
 from swarmlet.rules.backups.jobs import stopped_until
-from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.departure import REPORT_DELAY, describe_silence
+from swarmlet.rules.slot_tasks import age_order
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.watch import ObjectChange

@@ -17,8 +17,8 @@ from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.slot_tasks import age_order
 from swarmlet.rules.storage import claimable_names, is_shared
 from swarmlet.rules.volumes import VolumeKey, is_moving, is_path, local_mounts
 from swarmlet.store.paths import locate_path

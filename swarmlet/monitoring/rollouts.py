@@ -1,6 +1,6 @@
 """Keeps the slots of each service, and shows of each rolling update its tasks and what it waits for.
 
-`rules.convergence` says how a slot stands and what it waits for, and `Revision` whether a task is old.
+`rules.slot_tasks` says how a slot stands, `rules.waits` what it waits for, and `Revision` whether it is old.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.taskstate import is_desired, is_running
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait, failed_tasks, since_of
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.convergence.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
-from swarmlet.rules.convergence.waits import stopping_tasks, wait_of
 from swarmlet.rules.revision import Revision
+from swarmlet.rules.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
+from swarmlet.rules.waits import stopping_tasks, wait_of
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
 

@@ -21,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_to_run
 from swarmlet.node.swarm import SwarmNode
-from swarmlet.rules.convergence.slot_tasks import age_order
+from swarmlet.rules.slot_tasks import age_order
 
 if TYPE_CHECKING:
     from swarmlet.node.manager.manager import Manager

@@ -15,11 +15,11 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import Key, Phase, group_slots, slot_of
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import Revision, has_gates, is_rotation, revision_digest
 from swarmlet.rules.routes.router import availability_for
+from swarmlet.rules.slot_tasks import Key, Phase, group_slots, slot_of
 
 Slot = Key
 

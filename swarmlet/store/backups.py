@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.rules.backups.credentials import Credentials, parse_credentials
+from swarmlet.restic.credentials import Credentials, parse_credentials
 from swarmlet.rules.backups.jobs import CLUSTER_JOBS, BackupJob, cluster_job, job_with_key, service_id_of
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction

@@ -21,7 +21,7 @@ from swarmlet.manager.orchestrator import tasks
 from swarmlet.monitoring.problems.detection import health_of, node_problem
 from swarmlet.monitoring.rows import node_row
 from swarmlet.rules import departure
-from swarmlet.rules.convergence.slot_tasks import SlotTasks
+from swarmlet.rules.slot_tasks import SlotTasks
 from swarmlet.store.watch import ObjectChange
 from swarmlet.transport.close_reason import SessionEnded, encode_close_reason, reason_of
 from tests.builders import NOW, a_node, a_service, a_task

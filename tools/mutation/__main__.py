@@ -26,7 +26,7 @@ SOURCES = (
     "manager/scheduler/*.py",
     "manager/returning_tasks.py",
     "placement/overlap.py",
-    "rules/convergence/slot_tasks.py",
+    "rules/slot_tasks.py",
 )
 TESTS = ("tests/unit/raft", "tests/unit/manager", "tests/unit/control", "tests/sim/stories")
 EQUIVALENT = Path(__file__).with_name("equivalent.txt")

@@ -28,7 +28,7 @@ from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.requests import filters_of, print_each
 from swarmlet.cli.values import natural_key
 from swarmlet.cli.wait.timeout import wait_timeout_flag
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

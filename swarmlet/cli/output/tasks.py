@@ -20,7 +20,7 @@ from swarmlet.cli.values import (
     natural_key,
     short_id,
 )
-from swarmlet.rules.convergence.waits import Stopping, stopping_tasks, wait_of
+from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
 
 if TYPE_CHECKING:
     from swarmlet.rules.revision import Revision

@@ -26,8 +26,8 @@ from swarmlet.cli.provision.rolling import reporter, why_not_empty
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.remote import session
 from swarmlet.cli.requests import warn
-from swarmlet.rules.convergence.slot_tasks import Phase, group_slots
 from swarmlet.rules.losses import describe_loss, loses_data
+from swarmlet.rules.slot_tasks import Phase, group_slots
 
 _COMMAND = "node rm --uninstall"
 _ELECTION_TIMEOUT_SECONDS = 90.0

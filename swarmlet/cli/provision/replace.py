@@ -18,7 +18,7 @@ from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.provision.host import Host, Refused
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
-from swarmlet.rules.backups.layout import TEMPORARY_SUFFIXES
+from swarmlet.restic.layout import TEMPORARY_SUFFIXES
 from swarmlet.rules.departure import is_silent
 from swarmlet.rules.joins import is_unfinished_join
 from swarmlet.rules.volumes import describe_volumes, is_path, volume_argument

@@ -17,8 +17,8 @@ from swarmlet.cli.provision.host import Host
 from swarmlet.cli.remote import session
 from swarmlet.control.validation.backups import validate_repository
 from swarmlet.node.backup import file_format
-from swarmlet.rules.backups import layout
-from swarmlet.rules.backups.credentials import (
+from swarmlet.restic import layout
+from swarmlet.restic.credentials import (
     DIRECTORY,
     ENTRYPOINT,
     PASSPHRASE,

@@ -26,9 +26,7 @@ from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
-from swarmlet.rules.backups.coverage import inner_volumes
-from swarmlet.rules.budget import describe_wait
-from swarmlet.rules.convergence.convergence import (
+from swarmlet.convergence.convergence import (
     REQUEUE_SECONDS,
     Convergence,
     ConvergenceStatus,
@@ -37,9 +35,11 @@ from swarmlet.rules.convergence.convergence import (
     Slot,
     failure_message,
 )
-from swarmlet.rules.convergence.slot_tasks import Key
-from swarmlet.rules.convergence.task_errors import format_failures
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.backups.coverage import inner_volumes
+from swarmlet.rules.budget import describe_wait
+from swarmlet.rules.slot_tasks import Key
+from swarmlet.rules.task_errors import format_failures
 from swarmlet.util.plurals import counted
 
 BARS_MAX = 20

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.cli.client import Client
-from swarmlet.rules.convergence.slot_tasks import Phase, group_slots, is_awaited
+from swarmlet.rules.slot_tasks import Phase, group_slots, is_awaited
 
 
 class Stalled(NamedTuple):

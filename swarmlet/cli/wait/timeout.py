@@ -11,7 +11,7 @@ import click
 
 from swarmlet.cli.framework.command import Flag
 from swarmlet.cli.values import DURATION, parse_positive_duration
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.timeout import WaitTimeout
 
 INTERRUPTED = 130
 WAIT_TIMEOUT_HELP = (

@@ -17,8 +17,8 @@ from swarmlet.control.operations.dump_sources import SavedDump, read_head
 from swarmlet.control.operations.restic import Restic
 from swarmlet.control.operations.snapshots import choose_source, newest_dump, snapshots_of
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.rules.backups.dump_formats import is_plain_sql
-from swarmlet.rules.backups.layout import DUMP, format_time, volume_path
+from swarmlet.databases.dump_formats import is_plain_sql
+from swarmlet.restic.layout import DUMP, format_time, volume_path
 from swarmlet.store.tables import Tables
 
 PATH_LENGTH_MAX = 4096

@@ -24,15 +24,14 @@ from swarmlet.control.operations.runs import Runs
 from swarmlet.control.operations.scratch_volumes import ScratchVolumes
 from swarmlet.control.operations.task_commands import PROBE_SECONDS, TaskCommands, quoted, serving_tasks
 from swarmlet.control.operations.volume_calls import has_data
-from swarmlet.rules.backups.accounts import (
+from swarmlet.databases.accounts import (
     Accounts,
     account_warnings,
     kept_passwords,
     load_input,
     parse_accounts,
 )
-from swarmlet.rules.backups.coverage import inner_volumes, mount_with
-from swarmlet.rules.backups.databases import (
+from swarmlet.databases.databases import (
     DATABASES,
     Database,
     asks_for_restart,
@@ -40,8 +39,9 @@ from swarmlet.rules.backups.databases import (
     in_shell,
     reported_warnings,
 )
-from swarmlet.rules.backups.dump_formats import DumpReader
-from swarmlet.rules.backups.dump_text import DumpContents, leading_comments
+from swarmlet.databases.dump_formats import DumpReader
+from swarmlet.databases.dump_text import DumpContents, leading_comments
+from swarmlet.rules.backups.coverage import inner_volumes, mount_with
 from swarmlet.rules.project_files import COPIES_LABEL, is_folder
 from swarmlet.rules.volumes import volume_names
 from swarmlet.store.one_off import one_off_task

@@ -9,8 +9,8 @@ from typing import Protocol
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.operations.restic import Restic
-from swarmlet.rules.backups.dump_formats import HEAD_BYTES
-from swarmlet.rules.backups.layout import dump_path, format_time
+from swarmlet.databases.dump_formats import HEAD_BYTES
+from swarmlet.restic.layout import dump_path, format_time
 
 
 class DumpSource(Protocol):

@@ -14,8 +14,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import BACKUP_SERVICE
 from swarmlet.control.operations.runs import Runs
-from swarmlet.rules.backups import layout
-from swarmlet.rules.backups.credentials import DIRECTORY, ENTRYPOINT, setup_line
+from swarmlet.restic import layout
+from swarmlet.restic.credentials import DIRECTORY, ENTRYPOINT, setup_line
 from swarmlet.store.backups import credentials_of, repository_of
 from swarmlet.store.tables import Tables
 

@@ -13,9 +13,9 @@ from swarmlet.control.operations.volume_moves import following_tasks, is_kept_na
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import copies_of, key_of
+from swarmlet.databases.databases import DATABASES, can_load
 from swarmlet.placement.fit import model_task, room_for, why_never_fit
-from swarmlet.rules.backups.databases import DATABASES, can_load
-from swarmlet.rules.backups.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
+from swarmlet.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
 from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, import_name
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, ignores_claims, users_of

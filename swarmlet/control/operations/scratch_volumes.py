@@ -14,7 +14,7 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import complete_call, inspect_volume
-from swarmlet.rules.backups.layout import TEMPORARY_SUFFIXES
+from swarmlet.restic.layout import TEMPORARY_SUFFIXES
 from swarmlet.store.store import Store
 from swarmlet.store.watch import ObjectChange
 from swarmlet.util.locks import Locks

@@ -11,9 +11,9 @@ from datetime import UTC
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.control.resources.volumes import key_of
+from swarmlet.databases.databases import dump_command
+from swarmlet.restic.layout import DUMP, VOLUME, newest
 from swarmlet.rules.backups.coverage import saved_volumes
-from swarmlet.rules.backups.databases import dump_command
-from swarmlet.rules.backups.layout import DUMP, VOLUME, newest
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.volumes import LOST, SHARED, VolumeKey, local_mounts, volume_keys
 from swarmlet.store.tables import Tables

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.control.agents import AgentCaller
-from swarmlet.rules.backups.databases import Database, in_shell
-from swarmlet.rules.backups.dump_text import ClientErrors
+from swarmlet.databases.databases import Database, in_shell
+from swarmlet.databases.dump_text import ClientErrors
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import is_serving
 

@@ -45,11 +45,11 @@ from swarmlet.control.operations.volume_moves import (
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
+from swarmlet.databases.databases import DATABASES, can_load
+from swarmlet.restic.layout import DUMP, SCRATCH_SUFFIX, VOLUME, volume_path
 from swarmlet.rules.backups.coverage import inner_volumes
 from swarmlet.rules.backups.data_directories import directory_in, families_with, file_patterns
-from swarmlet.rules.backups.databases import DATABASES, can_load
 from swarmlet.rules.backups.jobs import REHEARSAL
-from swarmlet.rules.backups.layout import DUMP, SCRATCH_SUFFIX, VOLUME, volume_path
 from swarmlet.rules.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction

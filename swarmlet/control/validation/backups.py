@@ -8,9 +8,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.jobs import validate_schedule
 from swarmlet.api.modes import is_job
+from swarmlet.databases.databases import DATABASES, can_load, dump_command
 from swarmlet.registry.reference import is_image_reference
-from swarmlet.rules.backups.credentials import check_no_comments
-from swarmlet.rules.backups.databases import DATABASES, can_load, dump_command
+from swarmlet.restic.credentials import check_no_comments
 from swarmlet.rules.backups.jobs import schedule_of
 from swarmlet.rules.volumes import local_mounts, written_volumes
 from swarmlet.store.backups import credentials_of, repository_of

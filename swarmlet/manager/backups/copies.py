@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.control.agents import TransientError
-from swarmlet.rules.backups.databases import dump_command
+from swarmlet.databases.databases import dump_command
 from swarmlet.rules.volumes import VolumeKey, is_moving, volume_keys
 from swarmlet.store.one_off import one_off_task
 from swarmlet.store.tables import Tables

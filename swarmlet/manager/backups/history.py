@@ -16,9 +16,9 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.operations.restic import Restic
 from swarmlet.control.operations.snapshots import dumped_volumes, snapshots_of
 from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.databases.databases import dump_command
+from swarmlet.restic.layout import DUMP, VOLUME
 from swarmlet.rules.backups.coverage import VOLUMES_SHOWN_MAX, saved_volumes
-from swarmlet.rules.backups.databases import dump_command
-from swarmlet.rules.backups.layout import DUMP, VOLUME
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.backups import editing_status
 from swarmlet.store.store import Store, Transaction

@@ -18,11 +18,11 @@ from swarmlet.control.operations.restic import INCOMPLETE, LOCKED, NO_REPOSITORY
 from swarmlet.control.operations.snapshots import dumped_volumes, is_dump_of, written_keys
 from swarmlet.control.operations.volume_restores import Restores
 from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.databases.databases import dump_command, in_shell
 from swarmlet.manager.backups.copies import VolumeCopy, check_readable, copies_of, dump_task, is_in_transition
 from swarmlet.manager.backups.stopping import stop_service
-from swarmlet.rules.backups import frames, layout
+from swarmlet.restic import frames, layout
 from swarmlet.rules.backups.coverage import VOLUMES_SHOWN_MAX
-from swarmlet.rules.backups.databases import dump_command, in_shell
 from swarmlet.rules.backups.jobs import DEFAULT_RETENTION
 from swarmlet.rules.volumes import VolumeKey, volume_keys
 from swarmlet.store.backups import credentials_of, repository_of

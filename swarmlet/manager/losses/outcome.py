@@ -22,9 +22,9 @@ from swarmlet.manager.scheduler.trial import Trial
 from swarmlet.manager.volume_claims import VolumeClaims
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import slot_of
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.project_files import writable_copies
+from swarmlet.rules.slot_tasks import slot_of
 from swarmlet.rules.storage import claimable_names, written_paths
 from swarmlet.rules.writers import rollout_configs
 from swarmlet.stack.tasks import Slot, task_changes

@@ -11,8 +11,8 @@ from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.orchestrator.budget import Budget, until
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.rules.budget import describe_wait
-from swarmlet.rules.convergence.slot_tasks import slot_of
 from swarmlet.rules.revision import Revision
+from swarmlet.rules.slot_tasks import slot_of
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import ignores_claims
 

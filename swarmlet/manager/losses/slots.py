@@ -14,8 +14,8 @@ from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.losses.change import is_stopped
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import age_order, slot_of
 from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.slot_tasks import age_order, slot_of
 from swarmlet.rules.storage import Storage, is_shared, name_for, written_paths
 from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.stack.tasks import Slot

@@ -15,7 +15,7 @@ from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.losses.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
-from swarmlet.rules.convergence.slot_tasks import slot_of
+from swarmlet.rules.slot_tasks import slot_of
 from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import (

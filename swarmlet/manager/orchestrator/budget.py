@@ -22,9 +22,9 @@ from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.budget import budget_group
-from swarmlet.rules.convergence.slot_tasks import age_order, ended_by_itself
 from swarmlet.rules.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
+from swarmlet.rules.slot_tasks import age_order, ended_by_itself
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.transaction import Transaction

@@ -21,8 +21,8 @@ from swarmlet.manager.orchestrator.dependencies import (
 )
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order
 from swarmlet.rules.revision import Revision, is_held_back
+from swarmlet.rules.slot_tasks import SlotTasks, age_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 

@@ -22,8 +22,8 @@ from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import shut_down
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
-from swarmlet.rules.convergence.slot_tasks import age_order, is_attempt
 from swarmlet.rules.rejections import Rejections, cause_of
+from swarmlet.rules.slot_tasks import age_order, is_attempt
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key

@@ -17,7 +17,7 @@ from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_drained, is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act
-from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order, ended_by_itself
+from swarmlet.rules.slot_tasks import SlotTasks, age_order, ended_by_itself
 
 OVERLAP_MAX = timedelta(seconds=10)
 """How long both run, at most, when no other slot waits for its turn in the update."""

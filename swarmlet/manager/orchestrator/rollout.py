@@ -43,17 +43,17 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import (
+from swarmlet.rules.privileges import spec_refusal
+from swarmlet.rules.revision import IN_PROGRESS
+from swarmlet.rules.slot_tasks import (
     Progress,
     SlotTasks,
     age_order,
     ended_by_itself,
     reached_running_at,
 )
-from swarmlet.rules.convergence.task_errors import name_with_node
-from swarmlet.rules.convergence.waits import NO_NODE_SECONDS
-from swarmlet.rules.privileges import spec_refusal
-from swarmlet.rules.revision import IN_PROGRESS
+from swarmlet.rules.task_errors import name_with_node
+from swarmlet.rules.waits import NO_NODE_SECONDS
 from swarmlet.rules.writers import rollback_refusal
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.following import note_rollback

@@ -15,8 +15,8 @@ from swarmlet.manager.orchestrator.restart import is_finally_complete, nanosecon
 from swarmlet.manager.orchestrator.slot import replace, stable_for
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.rules.convergence.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.rules.revision import revision_digest
+from swarmlet.rules.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.store.transaction import Transaction
 
 

@@ -24,10 +24,10 @@ from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, ReconcilePlan
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import SlotTasks
 from swarmlet.rules.identity import has_identity
 from swarmlet.rules.revision import is_held_back, is_unseen
 from swarmlet.rules.routes.router import availability_for, why_no_routes
+from swarmlet.rules.slot_tasks import SlotTasks
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import ObjectChange
 

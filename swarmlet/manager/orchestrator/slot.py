@@ -32,9 +32,9 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.placement.overlap import exclude_each_other, guarded_share
 from swarmlet.rules.backups.jobs import stopped_until
-from swarmlet.rules.convergence.slot_tasks import SlotTasks, age_order, may_follow
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.slot_tasks import SlotTasks, age_order, may_follow
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import data_of, slot_key

@@ -8,9 +8,9 @@ from __future__ import annotations
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.project_files import folder_names, saved_files, writable_configs, writable_copies
+from swarmlet.rules.slot_tasks import age_order
 from swarmlet.rules.volumes import local_mounts
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import has_replicas, written_copies

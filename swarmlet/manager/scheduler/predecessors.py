@@ -9,9 +9,9 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
 from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
-from swarmlet.rules.convergence.slot_tasks import age_order
 from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.slot_tasks import age_order
 from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import has_mounts, local_mounts, written_names, written_volumes
 from swarmlet.store.tables import Tables, slot_key

@@ -24,7 +24,7 @@ from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.fit import model_task
 from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.convergence.slot_tasks import slot_of
+from swarmlet.rules.slot_tasks import slot_of
 from swarmlet.stack.tasks import Slot, slots_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.transaction import Transaction

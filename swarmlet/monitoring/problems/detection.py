@@ -20,11 +20,11 @@ from swarmlet.api.taskcause import cause_of
 from swarmlet.api.taskstate import has_completed, in_state_since, is_desired_up, is_server
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
-from swarmlet.rules.convergence.slot_tasks import Phase, SlotTasks
-from swarmlet.rules.convergence.waits import Wait
 from swarmlet.rules.copies import REMEDY
 from swarmlet.rules.dependencies import awaited_service_of
+from swarmlet.rules.slot_tasks import Phase, SlotTasks
 from swarmlet.rules.volumes import volume_names
+from swarmlet.rules.waits import Wait
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)

@@ -22,7 +22,7 @@ from swarmlet.monitoring.problems.detection import (
 )
 from swarmlet.monitoring.rows import Row
 from swarmlet.placement.filters import VOLUME
-from swarmlet.rules.convergence.slot_tasks import SlotTasks
+from swarmlet.rules.slot_tasks import SlotTasks
 from swarmlet.rules.storage import claimable_names
 
 Holders = Mapping[str, Collection[str]]

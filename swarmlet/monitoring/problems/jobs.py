@@ -23,7 +23,7 @@ from swarmlet.monitoring.problems.detection import (
     task_advice,
 )
 from swarmlet.monitoring.rows import Row, seconds
-from swarmlet.rules.convergence.slot_tasks import Phase, SlotTasks
+from swarmlet.rules.slot_tasks import Phase, SlotTasks
 
 
 def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: float) -> Problem | None:

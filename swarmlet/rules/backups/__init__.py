@@ -1,1 +1,1 @@
-"""What managers, agents and commands agree on about backups with restic. Pure."""
+"""Which data a backup covers, which of it is a database's, and how the jobs of backups stand. Pure."""

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.rules.backups.databases import dump_command
+from swarmlet.databases.databases import dump_command
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.storage import storages
 from swarmlet.rules.volumes import describe_volumes, local_mounts, unwritten_folders, volume_names

@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.rules.backups.databases import DATABASES, MYSQL, POSTGRES
+from swarmlet.databases.databases import DATABASES, MYSQL, POSTGRES
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_server
 from swarmlet.rules.storage import data_mounts

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.rules.convergence import convergence
+from swarmlet.convergence import convergence
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster, served

@@ -7,8 +7,8 @@ import io
 from swarmlet.api import pb
 from swarmlet.cli.output.screen import PlainDisplay
 from swarmlet.cli.wait.progress import OneService
-from swarmlet.rules.convergence.convergence import Convergence
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.timeout import WaitTimeout
 from tests.unit.cli.fakes import SERVICE_ID, seen
 
 

@@ -26,7 +26,7 @@ from swarmlet.cli.losses import allow_flag
 from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import filters_of, stack_filter, warn
 from swarmlet.cli.wait.timeout import wait_timeout_flag
-from swarmlet.rules.convergence.slot_tasks import age_order
+from swarmlet.rules.slot_tasks import age_order
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
 _SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}

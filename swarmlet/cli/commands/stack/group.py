@@ -31,7 +31,7 @@ from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.requests import count_stacks, filters_of, stack_filter, warn
 from swarmlet.cli.values import natural_key, parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
     from swarmlet.compose.project import Project, Source

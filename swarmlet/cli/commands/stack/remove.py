@@ -20,8 +20,8 @@ from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.values import short_id
 from swarmlet.cli.wait.progress import ServiceEvents
 from swarmlet.cli.work import Work, is_overtaken
-from swarmlet.rules.convergence.convergence import REQUEUE_SECONDS
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.convergence import REQUEUE_SECONDS
+from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.stack.history import removal_order
 from swarmlet.util.plurals import counted

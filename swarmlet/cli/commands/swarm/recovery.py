@@ -31,7 +31,7 @@ from swarmlet.cli.provision.repository import Repository
 from swarmlet.cli.provision.waiting import wait_until
 from swarmlet.cli.requests import warn
 from swarmlet.cli.wait.stalled import not_running
-from swarmlet.rules.backups.databases import dump_command
+from swarmlet.databases.databases import dump_command
 from swarmlet.rules.storage import claimable_names
 from swarmlet.rules.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
 

@@ -18,7 +18,7 @@ from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
 from swarmlet.cli.wait.timeout import may_be_left, wait_timeout_flag
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
     from swarmlet.cli.client import Client

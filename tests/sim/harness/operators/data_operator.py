@@ -11,7 +11,7 @@ from unittest import mock
 
 from swarmlet.api import pb
 from swarmlet.control.operations.restic import Restic, ResticError
-from swarmlet.rules.backups import layout
+from swarmlet.restic import layout
 from swarmlet.rules.volumes import is_moving
 from tests.sim.harness.operators.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT
 from tests.sim.harness.operators.shop import STACK, VOLUME, Release, ShopEngine

@@ -13,9 +13,9 @@ from swarmlet.api import pb
 from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import secrets_configs, services
+from swarmlet.convergence.convergence import Convergence
 from swarmlet.manager import volume_mover
 from swarmlet.manager.losses import writers
-from swarmlet.rules.convergence.convergence import Convergence
 from swarmlet.stack import preview
 from swarmlet.store import volumes
 from swarmlet.store.transaction import Transaction

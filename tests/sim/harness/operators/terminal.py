@@ -30,10 +30,10 @@ from swarmlet.api.v1 import control_pb2
 from swarmlet.cli import client, root
 from swarmlet.control.grpc import add_control_to_server
 from swarmlet.control.interface import CallOptions
+from swarmlet.convergence.convergence import Convergence
 from swarmlet.monitoring import report
 from swarmlet.registry import distribution, pinning
 from swarmlet.registry.reference import ImageReference
-from swarmlet.rules.convergence.convergence import Convergence
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.ttrpc import blocking
 from swarmlet.transport.ttrpc.server import Server

@@ -10,7 +10,7 @@ import re
 from typing import NamedTuple
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.rules.backups.databases import DATABASES, MYSQL, POSTGRES
+from swarmlet.databases.databases import DATABASES, MYSQL, POSTGRES
 from swarmlet.util.textfile import encoding_of
 
 HEAD_BYTES = 256 << 10

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.rules.backups import mysql_scripts, postgres_scripts
+from swarmlet.databases import mysql_scripts, postgres_scripts
 
 POSTGRES = "PostgreSQL"
 MYSQL = "MariaDB or MySQL"

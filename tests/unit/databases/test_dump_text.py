@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmlet.rules.backups import dump_text
-from swarmlet.rules.backups.dump_formats import is_plain_sql
-from swarmlet.rules.backups.dump_text import ClientErrors, DumpContents
+from swarmlet.databases import dump_text
+from swarmlet.databases.dump_formats import is_plain_sql
+from swarmlet.databases.dump_text import ClientErrors, DumpContents
 
 POSTGRES = rb"""\connect shop
 CREATE FUNCTION f() AS $$

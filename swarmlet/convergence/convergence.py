@@ -26,9 +26,13 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired, is_running, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
+from swarmlet.convergence.global_nodes import exclusion_reason, why_none
+from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
+from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.budget import describe_wait
-from swarmlet.rules.convergence.global_nodes import exclusion_reason, why_none
-from swarmlet.rules.convergence.slot_tasks import (
+from swarmlet.rules.dependencies import awaited_service_of
+from swarmlet.rules.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.slot_tasks import (
     Key,
     Phase,
     SlotTasks,
@@ -38,8 +42,7 @@ from swarmlet.rules.convergence.slot_tasks import (
     has_timed_out,
     slot_of,
 )
-from swarmlet.rules.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
-from swarmlet.rules.convergence.task_errors import (
+from swarmlet.rules.task_errors import (
     describe_outcome,
     format_failures,
     name_with_node,
@@ -47,10 +50,7 @@ from swarmlet.rules.convergence.task_errors import (
     state_of,
     together,
 )
-from swarmlet.rules.convergence.timeout import WaitTimeout
-from swarmlet.rules.convergence.waits import Stopping, stopping_tasks, wait_of
-from swarmlet.rules.dependencies import awaited_service_of
-from swarmlet.rules.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
 from swarmlet.util.plurals import plural
 
 SETTLING_SECONDS = 1.0

@@ -6,8 +6,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.cli.wait.timeout import parse_wait_timeout
-from swarmlet.rules.convergence.convergence import NotConverged
-from swarmlet.rules.convergence.timeout import WaitTimeout
+from swarmlet.convergence.convergence import NotConverged
+from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.revision import Revision
 from tests.unit.cli.fakes import NODE_IDS, lines, node, seen, service, task
 from tests.unit.cli.watched import Watched

@@ -52,7 +52,7 @@ class Table:
 
 
 class DumpContents(_Lines):
-    """The tables in a dump of `rules.backups.databases`, with their numbers of rows."""
+    """The tables in a dump of `databases.databases`, with their numbers of rows."""
 
     def __init__(self, database: str) -> None:
         super().__init__()

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying
-from swarmlet.rules.convergence.slot_tasks import Key, is_awaited, slot_of
 from swarmlet.rules.dependencies import awaited_service_of
+from swarmlet.rules.slot_tasks import Key, is_awaited, slot_of
 
 NO_NODE_SECONDS = 30.0
 """After this time without a node that can run it, an update's new task has failed."""
