@@ -23,7 +23,7 @@ DATA_CODE = (
     "control/validation/import_guard.py",
     "databases/*.py",
     "manager/backups/*.py",
-    "manager/losses/*.py",
+    "manager/preview/**/*.py",
     "manager/returning_tasks.py",
     "manager/scheduler/*.py",
     "manager/volume_*.py",

@@ -38,7 +38,7 @@ def cluster_of(client: Client) -> Cluster:
             # The codes of ttRPC have the names of gRPC's.
             failure = from_code(cast(Any, error.code), str(error), error.kind)
             if operation == "preview_losses" and isinstance(failure, TooOld):
-                from swarmlet.manager.losses.older_managers import losses_from_listings
+                from swarmlet.manager.preview.older_managers import losses_from_listings
 
                 return await losses_from_listings(call, **fields)
             raise failure from None

@@ -21,7 +21,7 @@ from swarmlet.dashboard.dependencies import PageProgress
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
 from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
-from swarmlet.manager.losses.older_managers import losses_from_listings
+from swarmlet.manager.preview.older_managers import losses_from_listings
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.losses import describe_loss
 from swarmlet.stack.deployment import Deployment

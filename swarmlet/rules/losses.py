@@ -1,4 +1,4 @@
-"""How the losses of a change are shown, and which of them stop a command. `manager.losses` finds them."""
+"""How the losses of a change are shown, and which of them stop a command. `manager.preview` finds them."""
 
 from __future__ import annotations
 

@@ -18,12 +18,12 @@ from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.rules.routes.router import ROUTER_NAME
+from swarmlet.rules.task_changes import TaskChanges, add_gates, task_changes
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.plan import DeploymentPlan, PayloadChange, is_paused
 from swarmlet.stack.redaction import Redaction
 from swarmlet.stack.state import Cluster, State, read_service_state
-from swarmlet.stack.tasks import TaskChanges, add_gates, task_changes
 from swarmlet.util.diff import difference
 
 CREATE, UPDATE, RESUME, REMOVE = "create", "update", "resume", "remove"

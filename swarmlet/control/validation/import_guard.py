@@ -4,9 +4,9 @@ An import from Docker Swarm adds constraints, mounts and a pin to a service, and
 *import guard*, which users know as a hold, after the label. The user's Compose file has none of this, so the
 next `stack deploy` would start the service without its data. A spec that lacks the labels comes from such a
 file, and is checked here. `service update` keeps the labels, and may change anything. `compose up` passes
-them on, because it refuses whatever `manager.losses` finds.
+them on, because it refuses whatever `manager.preview` finds.
 
-This cannot be part of `manager.losses`, for three reasons. That is a preview, which a client may ask for and
+This cannot be part of `manager.preview`, for three reasons. That is a preview, which a client may ask for and
 Docker's own does not, whereas this refuses in the transaction that writes the spec. That finds data by claims
 and tasks, whereas the data of a host that has not moved yet is known only from the guard. And that takes many
 turns of the event loop, which a transaction cannot. Both ask `rules.storage.finds_data` whether a mount was

@@ -1,6 +1,6 @@
 """Runs the real scheduler on a scratch copy of the swarm's state, to find the tasks that would get no node.
 
-`manager.losses` uses the same trial to find where tasks would go. Nothing is committed. It works in small
+`manager.preview` uses the same trial to find where tasks would go. Nothing is committed. It works in small
 steps, on any manager.
 """
 
@@ -25,7 +25,7 @@ from swarmlet.placement.fit import model_task
 from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.slot_tasks import slot_of
-from swarmlet.stack.tasks import Slot, slots_of, task_changes
+from swarmlet.rules.task_changes import Slot, slots_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.transaction import Transaction
 

@@ -57,7 +57,7 @@ from swarmlet.manager.image_follower import CheckTag, ImageFollower
 from swarmlet.manager.image_replicator import ImageReplicator
 from swarmlet.manager.leader_clock import LeaderClock
 from swarmlet.manager.logbroker import LogBroker
-from swarmlet.manager.losses import find_losses
+from swarmlet.manager.preview import find_losses
 from swarmlet.manager.reconcile import ReconcileLoop
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement

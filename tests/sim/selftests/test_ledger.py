@@ -2,8 +2,8 @@
 
 from unittest import mock
 
-from swarmlet.manager.losses import writers
 from swarmlet.manager.orchestrator import context
+from swarmlet.manager.preview.losses import writers
 from swarmlet.manager.scheduler import predecessors
 from tests.sim.harness.operators.database_user import database
 from tests.sim.harness.story import story

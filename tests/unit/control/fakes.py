@@ -18,7 +18,7 @@ from swarmlet.control.forwarding import ForwardingControl
 from swarmlet.control.grpc import add_control_to_server
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.logs import LogSubject
-from swarmlet.manager.losses import find_losses
+from swarmlet.manager.preview import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, T

@@ -12,7 +12,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.convert import Stack
 from swarmlet.control.control import Control
 from swarmlet.control.frontend import send_request
-from swarmlet.manager.losses import find_losses
+from swarmlet.manager.preview import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.plan import DeploymentPlan, make_plan

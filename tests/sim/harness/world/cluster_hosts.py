@@ -31,7 +31,7 @@ from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.leader_clock import LeaderClock
 from swarmlet.manager.logbroker import LogBroker
-from swarmlet.manager.losses import find_losses
+from swarmlet.manager.preview import find_losses
 from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.node.manager.manager import Manager

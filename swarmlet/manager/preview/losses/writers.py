@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_run, is_desired, is_running
-from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
-from swarmlet.manager.losses.outcome import LossTrial, Outcome
-from swarmlet.manager.losses.slots import filled_at
+from swarmlet.manager.preview.change import ProposedChange, is_same_program, is_stopped
+from swarmlet.manager.preview.outcome import LossTrial, Outcome
+from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
 from swarmlet.rules.slot_tasks import slot_of

@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import STOP_SETTINGS_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.manager.losses.change import ProposedChange
+from swarmlet.manager.preview.change import ProposedChange
 from swarmlet.rules.stop_settings import stop_warnings
 from swarmlet.rules.storage import Storage
 from swarmlet.store.tables import Tables

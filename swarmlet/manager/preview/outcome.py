@@ -15,9 +15,9 @@ from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
 from swarmlet.control.validation.import_guard import saved_import_guard
-from swarmlet.manager.losses.change import ProposedChange, is_stopped
-from swarmlet.manager.losses.slots import SlotData, slots_with_data
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
+from swarmlet.manager.preview.change import ProposedChange, is_stopped
+from swarmlet.manager.preview.slots import SlotData, slots_with_data
 from swarmlet.manager.scheduler.trial import Trial
 from swarmlet.manager.volume_claims import VolumeClaims
 from swarmlet.placement.fit import model_task
@@ -26,8 +26,8 @@ from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.project_files import writable_copies
 from swarmlet.rules.slot_tasks import slot_of
 from swarmlet.rules.storage import claimable_names, written_paths
+from swarmlet.rules.task_changes import Slot, task_changes
 from swarmlet.rules.writers import rollout_configs
-from swarmlet.stack.tasks import Slot, task_changes
 from swarmlet.store.tables import StoredObject, Tables
 from swarmlet.store.volumes import ignores_claims
 

@@ -17,10 +17,10 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import has_run, is_desired, is_running
-from swarmlet.manager.losses.advice import COPIED_EARLY, NO_DATA, how_to_copy, how_to_pin, how_to_stop
-from swarmlet.manager.losses.change import is_stopped
-from swarmlet.manager.losses.outcome import LossTrial, Outcome
-from swarmlet.manager.losses.slots import Data, SlotData, filled_at
+from swarmlet.manager.preview.change import is_stopped
+from swarmlet.manager.preview.losses.advice import COPIED_EARLY, NO_DATA, how_to_copy, how_to_pin, how_to_stop
+from swarmlet.manager.preview.outcome import LossTrial, Outcome
+from swarmlet.manager.preview.slots import Data, SlotData, filled_at
 from swarmlet.placement.filters import VOLUME, Pipeline
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches

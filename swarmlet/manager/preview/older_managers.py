@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
-from swarmlet.manager.losses import losses_in_steps
-from swarmlet.stack.state import Cluster
+from swarmlet.manager.preview import losses_in_steps
 from swarmlet.store.tables import Tables
 
 
-async def losses_from_listings(cluster: Cluster, **change: Any) -> pb.PreviewLossesResponse:
+async def losses_from_listings(
+    cluster: Callable[[str], Awaitable[Any]], **change: Any
+) -> pb.PreviewLossesResponse:
     """Runs the trial here, on what the managers list. Needs no event loop. Raises SwarmletError."""
     view = Tables()
     view.clusters.put((await cluster("get_cluster")).cluster)

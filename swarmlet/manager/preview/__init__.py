@@ -1,12 +1,11 @@
-"""What a change would lose: the one answer for commands, dry runs and the dashboard. It changes nothing.
+"""What a change would lose or put at risk, for commands, dry runs and the dashboard. It changes nothing.
 
 `slots` says where the data of each slot is now. `outcome` makes the change on a scratch copy of the swarm's
-state, and lets the real scheduler place the new tasks. `comparison` reports each slot whose next task lacks
-its data. No rule here predicts where a task goes: a second model of the scheduler would differ from it, and
-each difference would be a loss that nobody is told of.
+state, and lets the real scheduler place the new tasks. No rule here predicts where a task goes: a second
+model of the scheduler would differ from it, and each difference would be a loss that nobody is told of.
 
-`replicas` counts the replicas that keep running.
-The other modules report what does not depend on that: `leftovers`, `removed_nodes`, `settings` and `writers`.
+`losses` judges the data, `replicas` the availability, and `settings` the rest. The protocol calls each
+finding a `Loss`. Front ends ask through `stack.losses`.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.manager.losses.change import ProposedChange
-from swarmlet.manager.losses.comparison import compare
-from swarmlet.manager.losses.leftovers import forgotten_data
-from swarmlet.manager.losses.outcome import LossTrial
-from swarmlet.manager.losses.removed_nodes import claims_of_removed, unused_volumes
-from swarmlet.manager.losses.replicas import DrainBudgets, fewer_replicas
-from swarmlet.manager.losses.settings import of_settings
-from swarmlet.manager.losses.writers import path_writers, volume_writers
+from swarmlet.manager.preview.change import ProposedChange
+from swarmlet.manager.preview.losses.comparison import compare
+from swarmlet.manager.preview.losses.leftovers import forgotten_data
+from swarmlet.manager.preview.losses.removed_nodes import claims_of_removed, unused_volumes
+from swarmlet.manager.preview.losses.writers import path_writers, volume_writers
+from swarmlet.manager.preview.outcome import LossTrial
+from swarmlet.manager.preview.replicas import DrainBudgets, fewer_replicas
+from swarmlet.manager.preview.settings import of_settings
 from swarmlet.manager.scheduler.trial import run_in_slices
 from swarmlet.store.opened_paths import opened_paths
 from swarmlet.store.tables import Tables

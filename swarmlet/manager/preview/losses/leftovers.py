@@ -13,9 +13,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.manager.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
-from swarmlet.manager.losses.change import ProposedChange, is_same_program, is_stopped
-from swarmlet.manager.losses.slots import filled_at
+from swarmlet.manager.preview.change import ProposedChange, is_same_program, is_stopped
+from swarmlet.manager.preview.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
+from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.fit import model_task
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.losses import loses_data

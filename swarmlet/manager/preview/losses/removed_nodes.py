@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired
-from swarmlet.manager.losses.change import ProposedChange
-from swarmlet.manager.losses.outcome import LossTrial
+from swarmlet.manager.preview.change import ProposedChange
+from swarmlet.manager.preview.outcome import LossTrial
 from swarmlet.rules.volumes import (
     VolumeKey,
     describe_claimed,

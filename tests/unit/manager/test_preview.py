@@ -14,9 +14,9 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.wire import TOO_OLD
 from swarmlet.cli.losses import restarted
 from swarmlet.dashboard.stacks import cluster_of
-from swarmlet.manager.losses import losses_in_steps, outcome
-from swarmlet.manager.losses.change import ProposedChange
-from swarmlet.manager.losses.outcome import LossTrial
+from swarmlet.manager.preview import losses_in_steps, outcome
+from swarmlet.manager.preview.change import ProposedChange
+from swarmlet.manager.preview.outcome import LossTrial
 from swarmlet.rules.losses import describe_loss
 from swarmlet.rules.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses

@@ -7,9 +7,9 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.manager.losses.outcome import LossTrial, Outcome
 from swarmlet.manager.orchestrator.budget import Budget, until
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
+from swarmlet.manager.preview.outcome import LossTrial, Outcome
 from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.revision import Revision
 from swarmlet.rules.slot_tasks import slot_of
