@@ -13,14 +13,11 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from multiprocessing import get_context
 from pathlib import Path
-from pkgutil import walk_packages
 
-from swarmlet import cli
+from tests.command_modules import COMMAND_MODULES
 
 _CONTEXT = get_context("forkserver")
-_CONTEXT.set_forkserver_preload(
-    [__name__, "swarmlet.lab.cluster", *(each.name for each in walk_packages(cli.__path__, "swarmlet.cli."))]
-)
+_CONTEXT.set_forkserver_preload([__name__, "swarmlet.lab.cluster", *COMMAND_MODULES])
 
 
 def run(

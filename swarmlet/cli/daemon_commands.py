@@ -21,11 +21,11 @@ from click.shell_completion import get_completion_class, split_arg_string
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import CommandsServicer
 from swarmlet.cli.delegation import SHELLS, is_delegated
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import STREAMS
-from swarmlet.cli.output.terminal import escaped
 from swarmlet.cli.root import cli
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.terminal import escaped
 from swarmlet.node.manager_loader import is_replaced
 
 _OF_THE_PROGRAM = ("compose", "context", "lab")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import sys
 
-from swarmlet.cli import contexts
+from swarmlet.client import contexts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -85,8 +85,8 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
 def _connect(hosts: str, context: str) -> tuple[socket, bytes, str]:
     """A connection, the greeting before the response, and the URL. Raises OSError or ValueError."""
     if hosts.startswith("ssh://"):
-        from swarmlet.cli.remote.relay import GREETING
-        from swarmlet.cli.remote.ssh import ATTEMPT_DELAY_SECONDS, Destination
+        from swarmlet.client.remote.relay import GREETING
+        from swarmlet.client.remote.ssh import ATTEMPT_DELAY_SECONDS, Destination
 
         urls = contexts.current_hosts_of(context) if context else hosts.split(",")
         # Left to the program: logging in, which can fail, and learned hosts, whose swarm must be checked.
@@ -128,7 +128,7 @@ def _call(hosts: str, context: str, method: str, request: bytes) -> bytes:
                 connection.settimeout(_SSH_TIMEOUT_SECONDS)
     except TimeoutError:
         if greeting:
-            from swarmlet.cli.remote.ssh import silent_urls
+            from swarmlet.client.remote.ssh import silent_urls
 
             silent_urls.add(url)
         raise

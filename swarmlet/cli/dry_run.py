@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag
 from swarmlet.cli.framework.flags import together
+from swarmlet.client.errors import CliError
 
 if TYPE_CHECKING:
     from swarmlet.stack.preview import Preview
@@ -32,10 +32,10 @@ def check_dry_run_flags(given: Mapping[str, Any]) -> None:
 
 
 def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
-    from swarmlet.cli import attention
     from swarmlet.cli.output.format_template import Template, to_json
     from swarmlet.cli.output.formatting import echo_rendered
-    from swarmlet.cli.output.terminal import one_line
+    from swarmlet.client import attention
+    from swarmlet.client.terminal import one_line
     from swarmlet.stack.report import as_json, as_text, warnings_of
 
     template = given["template"]

@@ -14,7 +14,7 @@ def main() -> None:
         _open_closed_streams()
         # What `-H ssh://` runs on the host. Not a command of click's, which is slow to import.
         if sys.argv[1:3] == ["system", "dial-stdio"]:
-            from swarmlet.cli.remote.relay import relay
+            from swarmlet.client.remote.relay import relay
 
             os._exit(relay(*sys.argv[3:4]))
         from swarmlet.cli.delegation import ran

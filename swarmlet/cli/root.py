@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Lazy, Root
 from swarmlet.cli.framework.completion import words
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
 
 _COMMAND_GROUPS = {
     "backup": Lazy(

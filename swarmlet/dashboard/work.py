@@ -1,4 +1,4 @@
-"""Records a page's work on a stack, as `cli.work` does for commands, so that the newest of either wins."""
+"""Records a page's work on a stack, as `client.work` does for commands, so that the newest of either wins."""
 
 from __future__ import annotations
 

@@ -23,8 +23,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
-from swarmlet.cli.client import Address
-from swarmlet.cli.errors import CliError
+from swarmlet.client.client import Address
+from swarmlet.client.errors import CliError
 from swarmlet.lab import cluster, hosts, layout
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.errors import DaemonError
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.client.errors import DaemonError
+from swarmlet.client.options import GlobalOptions
 from swarmlet.lab import cluster
 from tests.documentation import ON_HOSTS, PAGES, ROOT, blocks
 from tests.e2e.conftest import Commands, Daemons

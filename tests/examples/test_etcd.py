@@ -14,8 +14,8 @@ import yaml
 from click.testing import CliRunner
 
 from swarmlet.cli import root
-from swarmlet.cli.provision.host import Host
-from swarmlet.cli.remote import session
+from swarmlet.client.remote import session
+from swarmlet.provision.host import Host
 from tests.e2e.conftest import running_hosts
 from tests.engine.engine import EngineMissing
 from tests.examples import images, members, story

@@ -20,8 +20,8 @@ from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.ca import tokens
 from swarmlet.cli import values
 from swarmlet.cli.commands.service import flag_parsers, privileges
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.format_template import Template
+from swarmlet.client.errors import CliError
 from swarmlet.network.proxy.tcp import REPLAY_BYTES_MAX, is_replayable
 from swarmlet.registry.reference import ImageReference
 from swarmlet.rules.constraints import node_matches, parse_constraints

@@ -21,11 +21,11 @@ from uuid import uuid4
 import pytest
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.images import push as image_push
 from swarmlet.cli.images.archive import write_archive
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.screen import Display
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
 from swarmlet.lab import cluster, hosts, processes, rootfs
 from swarmlet.lab.loadgen import LoadGenerator
 from swarmlet.util.quantities import parse_bytes

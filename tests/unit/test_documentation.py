@@ -12,7 +12,7 @@ import click
 import pytest
 import yaml
 
-from swarmlet.cli.errors import CliError
+from swarmlet.client.errors import CliError
 from tests.commandline import parsed
 from tests.documentation import PAGES, ROOT, Typed, blocks, command_lines
 from tests.unit.compose.up.temporary_projects import translated

@@ -11,8 +11,8 @@ from swarmlet.api.taskcause import cause_of
 from swarmlet.api.updatestate import cannot_roll_back
 from swarmlet.cli.commands.stack import deploy
 from swarmlet.cli.commands.swarm import recovery
-from swarmlet.cli.wait.stalled import Stalled
 from swarmlet.cli.wait.urls import expects_certificate
+from swarmlet.client.stalled import Stalled
 from swarmlet.control.event_mapping import events_of
 from swarmlet.manager.certificates import backoff
 from swarmlet.manager.certificates.outside import DnsChallengeRejected, OrderRejected

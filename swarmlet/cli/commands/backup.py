@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.volume.restore import at_flag, origin_flag
 from swarmlet.cli.commands.volume.transfer import replica_flag, write_export
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import set_given, warn
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import set_given, warn
 from swarmlet.util.quantities import format_size
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
     from swarmlet.rules.backups.jobs import BackupJob
 
 POLL_SECONDS = 0.2

@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.commands.secret_config import read_data
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import files, names
 from swarmlet.cli.framework.flags import format_flag, template_flag, together
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import list_certificates, print_each, warn
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import list_certificates, print_each, warn
 from swarmlet.util.textfile import decode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 _HEADERS = {
     "Name": "NAME",

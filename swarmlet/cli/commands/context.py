@@ -7,13 +7,13 @@ from collections.abc import Sequence
 
 import click
 
-from swarmlet.cli import contexts
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions, user_errors
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import print_each
+from swarmlet.client import contexts
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions, user_errors
+from swarmlet.client.requests import print_each
 
 _HEADERS = {"Name": "NAME", "marked": "NAME", "Current": "CURRENT", "Hosts": "HOSTS"}
 
@@ -34,8 +34,8 @@ def create(args: tuple[str, ...]) -> None:
     A HOST is ssh://[user@]host[:port], or a local socket. One manager is enough: the context learns the
     swarm's other managers, and commands use the first one that answers.
     """
-    from swarmlet.cli.client import Address
-    from swarmlet.cli.remote.session import parse
+    from swarmlet.client.client import Address
+    from swarmlet.client.remote.session import parse
 
     name, *given = args
     if len(given) == 1 and given[0].startswith(("unix:", "/")):

@@ -11,8 +11,8 @@ from typing import Any, NoReturn
 import click
 
 from swarmlet.cli.framework.command import Command, Flag
-from swarmlet.cli.paths import default_socket, default_state_dir
 from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.client.contexts import default_socket, default_state_dir
 
 _LEVELS = ("debug", "info", "warning", "error")
 

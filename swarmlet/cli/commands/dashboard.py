@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import print_each
 from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.client import pb
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import print_each
 
 _HEADERS = {
     "Name": "NAME",
@@ -53,7 +53,7 @@ def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> Non
     from socket import gethostname
     from urllib.parse import urlsplit
 
-    from swarmlet.cli.remote.tunnel import Tunnel
+    from swarmlet.client.remote.tunnel import Tunnel
     from swarmlet.transport.ttrpc.blocking import CallFailed
 
     request = pb.OpenDashboardRequest(

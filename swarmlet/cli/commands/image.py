@@ -8,10 +8,10 @@ import click
 
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size, human_duration
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
 
 _HEADERS = {
     "Name": "IMAGE",

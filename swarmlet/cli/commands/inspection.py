@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from swarmlet.cli.errors import CliError, fail_with, failures_of, for_each
 from swarmlet.cli.framework.command import BoolFlag
 from swarmlet.cli.framework.flags import template_flag, together
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, echo_rendered
+from swarmlet.client.errors import CliError, fail_with, failures_of, for_each
+from swarmlet.client.options import GlobalOptions
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 inspect_flags = together(
     template_flag, BoolFlag.option("--pretty", help="Print the information in a human friendly format")

@@ -14,11 +14,11 @@ import click
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.commands.on_host import on_named_host
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.flags import kernel_settings_flag
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import warn
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
 
 if TYPE_CHECKING:
     from swarmlet.install.host import DaemonFlags
@@ -147,7 +147,7 @@ def _program() -> Path:
 
 def _runs_this_version(socket: Path) -> bool:
     from swarmlet import __version__
-    from swarmlet.cli import pb
+    from swarmlet.client import pb
 
     try:
         client = GlobalOptions(str(socket), timeout_seconds=30).connect()

@@ -9,10 +9,10 @@ from click.shell_completion import get_completion_class
 
 from swarmlet import __version__
 from swarmlet.cli.commandtree import CommandInfo, Flag, command_infos
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import Command
 from swarmlet.cli.framework.completion import files
 from swarmlet.cli.root import cli
+from swarmlet.client.errors import CliError
 
 COMPLETIONS = {
     "bash": "bash-completion/completions/swarmlet",

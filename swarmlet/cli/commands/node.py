@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
-from swarmlet.cli.errors import CliError, DaemonError, fail_with, failures_of, for_each
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import for_flag, names, words
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
-from swarmlet.cli.losses import Warnings, losses_of
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, pretty_word, write_rows
-from swarmlet.cli.requests import availability_of, filters_of, print_each, warn
 from swarmlet.cli.values import DURATION, natural_key, parse_positive_duration
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, DaemonError, fail_with, failures_of, for_each
+from swarmlet.client.losses import Warnings, losses_of
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import availability_of, filters_of, print_each, warn
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 _HEADERS = {
     "ID": "ID",
@@ -277,7 +277,7 @@ def rm(
     interrupted, run it again.
     """
     if uninstall:
-        from swarmlet.cli.provision.remove import Settings, remove_nodes
+        from swarmlet.provision.remove import Settings, remove_nodes
 
         remove_nodes(options, args, Settings(force, 300.0 if wait_timeout is None else wait_timeout / 1e9))
         return

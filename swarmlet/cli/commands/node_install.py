@@ -7,8 +7,6 @@ from typing import Any
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Command, Flag
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import (
@@ -17,9 +15,11 @@ from swarmlet.cli.framework.flags import (
     kernel_settings_flag,
     leave_docker_flags,
 )
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import warn
 from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
 
 
 @click.command("add", cls=Command, usage="[OPTIONS] USER@HOST [USER@HOST...]")
@@ -51,9 +51,9 @@ def add(
     A host with the name or address of a Down node replaces that node, and gets its labels and role.
     """
     from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
-    from swarmlet.cli.migration.move import requested_move
-    from swarmlet.cli.provision.enroll import add_nodes
-    from swarmlet.cli.provision.host import hosts_from
+    from swarmlet.migration.swarm.move import requested_move
+    from swarmlet.provision.enroll import add_nodes
+    from swarmlet.provision.host import hosts_from
 
     hosts = hosts_from(args)
     request = join_request(hosts, advertise_addr, data_path_addr)
@@ -111,7 +111,7 @@ def upgrade(
 
     It also brings back a node on which Swarmlet no longer starts, as after an upgrade of its distribution.
     """
-    from swarmlet.cli.provision.upgrade import Settings, upgrade_nodes
+    from swarmlet.provision.upgrade import Settings, upgrade_nodes
 
     upgrade_nodes(options, args, Settings(not no_drain, force, wait_timeout / 1e9))
 
@@ -134,7 +134,7 @@ def reboot(
     Workers go first, the leader last. Tasks move to other nodes; pinned services are named first, and wait
     for their node. It stops if a node stays away. If it is interrupted, run it again.
     """
-    from swarmlet.cli.provision.reboot import reboot_nodes
+    from swarmlet.provision.reboot import reboot_nodes
 
     if bool(args) == is_all:
         raise CliError("name the nodes to reboot, or use --all" + (", but not both" if is_all else ""))

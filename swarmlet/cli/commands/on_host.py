@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
 
 _PROGRAM = "/usr/local/bin/swarmlet"
 
@@ -35,8 +35,8 @@ def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _run_there(url: str, ctx: click.Context) -> int:
     from swarmlet.cli.commands.swarm.lock import read_unlock_key
-    from swarmlet.cli.provision.host import Host
-    from swarmlet.cli.remote import session
+    from swarmlet.client.remote import session
+    from swarmlet.provision.host import Host
 
     words = ctx.command_path.split()[1:]
     key = None

@@ -6,12 +6,12 @@ from datetime import UTC, datetime
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import warn
+from swarmlet.client import pb
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
 
 _HEADERS = {
     "Name": "ROUTE",

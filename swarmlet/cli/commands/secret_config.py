@@ -16,24 +16,24 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import by_position, files, names, words
-from swarmlet.cli.framework.flags import format_flag, ids_flag, quiet_flag
-from swarmlet.cli.losses import ALLOW_FLAG, Warnings, allow_flag, losses_of, refuse_data_loss, restarted
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.framework.flags import allow_flag, format_flag, ids_flag, quiet_flag
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of, print_each
 from swarmlet.cli.values import natural_key
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.losses import ALLOW_FLAG, Warnings, losses_of, refuse_data_loss, restarted
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, print_each
 from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 DATA_BYTES_MAX = 2 * 1000 * 1024
 """The most that is read: twice the limit for a config. The daemon refuses data above its limit."""

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.framework.command import Command
 from swarmlet.cli.framework.flags import template_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo_rendered
-from swarmlet.cli.output.terminal import one_line
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, DaemonError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.terminal import one_line
 from swarmlet.util.plurals import counted
 
 if TYPE_CHECKING:

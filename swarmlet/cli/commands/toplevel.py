@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
-from swarmlet.cli.errors import CliError, NotFound, fail_with
 from swarmlet.cli.framework.command import Choice, Command, Flag
 from swarmlet.cli.framework.flags import template_flag
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, NotFound, fail_with
+from swarmlet.client.options import GlobalOptions
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 _KINDS = ("service", "task", "node", "network", "secret", "config")
 
@@ -37,7 +37,7 @@ def version(options: GlobalOptions, template: str | None) -> None:
         client = options.connect()
         response = client.read(client.local.Info, pb.SwarmInfoRequest())
         if client.remote is not None:
-            from swarmlet.cli.remote import session
+            from swarmlet.client.remote import session
 
             # Only the last words: the login shell may print something too.
             machine = _machine(*["", "", "", *session.run(client.remote, "uname -srm").output.split()][-3:])

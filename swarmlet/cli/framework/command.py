@@ -19,18 +19,17 @@ import click
 from click.shell_completion import CompletionItem
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.completion import ALWAYS, Offer, for_flag, words
 from swarmlet.cli.framework.examples import EXAMPLES
-from swarmlet.cli.output.terminal import escaping_output
 from swarmlet.cli.values import UnmetRequirement, parse_bool
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import TYPED_WORDS
+from swarmlet.client.terminal import escaping_output
 from swarmlet.util.plurals import counted
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 FALSE_PREFIX = "--false-"
-TYPED_WORDS = "swarmlet.typed"
-"""In the context's `meta`: the words that each group has got, from the root on."""
 
 
 class UsageError(CliError):

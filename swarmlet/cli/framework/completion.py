@@ -25,7 +25,7 @@ def names(kind: str) -> Offer:
     """The names of the cluster's "services", "nodes", ...; none when no daemon answers."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str]:
-        from swarmlet.cli.requests import complete
+        from swarmlet.client.requests import complete
 
         return complete(kind, ctx, text)
 

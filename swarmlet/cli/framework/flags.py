@@ -57,6 +57,7 @@ leave_docker_flags = together(
     ),
     BoolFlag.option("--allow-data-loss", help="Move it even if anonymous volumes have files"),
 )
+allow_flag = BoolFlag.option("--allow-data-loss", help="Go on even if a service would lose data")
 ids_flag = BoolFlag.option("-q", "--quiet", help="Only display IDs")
 detach_flag = BoolFlag.option(
     "-d", "--detach", help="Exit immediately instead of waiting for the service to converge"

@@ -16,7 +16,7 @@ from swarmlet.cli.framework.compose_hints import hint_for
 from swarmlet.rules.scaling import NO_NODE
 
 if TYPE_CHECKING:
-    from swarmlet.cli.options import GlobalOptions
+    from swarmlet.client.options import GlobalOptions
 
 _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "config", "system")
 """Searched in this order for a command that was typed without its noun."""
@@ -163,7 +163,7 @@ def _flags(command: click.Command) -> list[str]:
 
 def for_names(options: GlobalOptions, error: str) -> str:
     """Suggests objects whose names are close to those that `error` says are missing; or ""."""
-    from swarmlet.cli.requests import names_of
+    from swarmlet.client.requests import names_of
 
     lines = ""
     for kind, name in {found.groups() for pattern in _MISSING for found in pattern.finditer(error)}:

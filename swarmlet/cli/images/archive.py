@@ -23,7 +23,7 @@ from typing import IO, Final
 
 from swarmlet.api import pb
 from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
-from swarmlet.cli.errors import CliError
+from swarmlet.client.errors import CliError
 from swarmlet.registry.image_layout import LayerFile, archive_end, digest_of, header, padding, path_of
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"

@@ -18,12 +18,12 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.images.archive import Variant
 from swarmlet.cli.images.push import node_platforms, push, run_docker, saved_image, spec_of, usable_variants
 from swarmlet.cli.images.resolve import pinned_push
 from swarmlet.cli.output.screen import display_for
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.build import build_arguments, build_environment, service_contexts
 from swarmlet.compose.convert import Stack

@@ -17,11 +17,11 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import platform_of, pushed_name, stores_images
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.images.archive import SavedImage, Variant, layers_to_send, write_archive
 from swarmlet.cli.output.screen import Display
-from swarmlet.cli.requests import warn
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, DaemonError
+from swarmlet.client.requests import warn
 from swarmlet.registry.reference import ImageReference
 from swarmlet.transport.ttrpc.blocking import StatusCode
 from swarmlet.util.quantities import format_size

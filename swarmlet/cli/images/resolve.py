@@ -17,10 +17,10 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, DaemonError, fail_with
-from swarmlet.cli.images.registry_auth import registry_auth
-from swarmlet.cli.requests import warn
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, DaemonError, fail_with
+from swarmlet.client.registry_auth import registry_auth
+from swarmlet.client.requests import warn
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of

@@ -1,1 +1,1 @@
-"""How commands print: tables, `--format` templates, JSON, progress lines and escaping for terminals."""
+"""How commands print: tables, `--format` templates, JSON and progress lines."""

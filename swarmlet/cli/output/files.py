@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from swarmlet.cli.errors import CliError
+from swarmlet.client.errors import CliError
 from swarmlet.util.files import sync_directory
 
 _NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS)

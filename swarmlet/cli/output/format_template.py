@@ -14,7 +14,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from swarmlet.api.docker_json import to_docker
-from swarmlet.cli.errors import CliError
+from swarmlet.client.errors import CliError
 from swarmlet.util.gotemplate import template as gotemplate
 from swarmlet.util.gotemplate.functions import Duration, Encoded, Functions, go_text
 from swarmlet.util.gotemplate.template import Fields, Method

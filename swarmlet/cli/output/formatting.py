@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from swarmlet.cli.output.terminal import escaped, one_line, unescaped_stdout
+from swarmlet.client.terminal import escaped, one_line, unescaped_stdout
 
 STREAMS = "swarmlet.streams"
 """Key in the `meta` of a command's context: two files that replace standard output and error."""

@@ -7,7 +7,7 @@ import shutil
 import sys
 from typing import TextIO
 
-from swarmlet.cli.output.terminal import escaped, one_line, unescaped_stdout
+from swarmlet.client.terminal import escaped, one_line, unescaped_stdout
 
 _BAR_WIDTH = 50
 _LINE_WIDTH_WITH_BAR = 80

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.taskstate import in_state_since, is_desired, is_terminal, place_of
-from swarmlet.cli.client import Client
 from swarmlet.cli.output.formatting import pretty_word, write_rows
 from swarmlet.cli.values import (
     ellipsis,
@@ -20,6 +19,7 @@ from swarmlet.cli.values import (
     natural_key,
     short_id,
 )
+from swarmlet.client.client import Client
 from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
 
 if TYPE_CHECKING:

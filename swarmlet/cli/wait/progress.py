@@ -19,13 +19,13 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, fail_with
 from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
+from swarmlet.client import attention
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, fail_with
 from swarmlet.convergence.convergence import (
     REQUEUE_SECONDS,
     Convergence,

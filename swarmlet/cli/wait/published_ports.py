@@ -11,10 +11,10 @@ import time
 from collections.abc import Sequence
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.requests import hostnames
 from swarmlet.cli.wait.urls import expects_certificate
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import hostnames
 from swarmlet.rules.port_targets import IN_USE_ON_HOST
 from swarmlet.util.backoff import Backoff
 

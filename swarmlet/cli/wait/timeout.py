@@ -11,9 +11,9 @@ import click
 
 from swarmlet.cli.framework.command import Flag
 from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.client.errors import INTERRUPTED
 from swarmlet.convergence.timeout import WaitTimeout
 
-INTERRUPTED = 130
 WAIT_TIMEOUT_HELP = (
     "Give up once a service has made no progress for this long (default 2m while it has no suitable node or "
     "fails again and again, no limit while images are pulled and health checks begin; 0 for no limit at all)"

@@ -9,8 +9,8 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.ca.certificate_state import lacks_dns, state_of
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
+from swarmlet.client import attention
+from swarmlet.client.client import Client
 from swarmlet.rules.routes.spec import route_name
 
 

@@ -11,14 +11,14 @@ from types import SimpleNamespace
 from click.testing import CliRunner
 
 from swarmlet.api import pb
-from swarmlet.cli import contexts
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CannotConnect
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.provision import waiting
-from swarmlet.cli.provision.host import Host, Login, Membership
-from swarmlet.cli.remote import session
 from swarmlet.cli.root import cli
+from swarmlet.client import contexts
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CannotConnect
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.remote import session
+from swarmlet.provision import waiting
+from swarmlet.provision.host import Host, Login, Membership
 from tests.builders import NOW, a_node, an_id
 from tests.unit.control.fakes import member
 

@@ -312,7 +312,7 @@ main()
     "imported",
     [
         *("swarmlet.cli", "swarmlet.cli.delegation", "click"),
-        *("swarmlet.cli.commands.service.group", "google.protobuf.descriptor", "swarmlet.cli.client"),
+        *("swarmlet.cli.commands.service.group", "google.protobuf.descriptor", "swarmlet.client.client"),
     ],
 )
 def test_ctrl_c_while_a_command_is_imported_ends_it_in_silence(

@@ -206,8 +206,8 @@ from swarmlet.cli.main import main
 main()
 """
 MAY_BE_IMPORTED = (
-    "__future__ _socket swarmlet swarmlet.cli swarmlet.cli.contexts swarmlet.cli.delegation "
-    "swarmlet.cli.main swarmlet.cli.paths"
+    "__future__ _socket swarmlet swarmlet.cli swarmlet.cli.delegation swarmlet.cli.main "
+    "swarmlet.client swarmlet.client.contexts"
 )
 
 

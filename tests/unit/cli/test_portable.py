@@ -7,6 +7,8 @@ import sys
 
 import grimp
 
+from tests.command_modules import COMMAND_MODULES
+
 ONLY_ON_NODES = {
     "swarmlet.cli.commands.daemon": ("swarmlet.node", "swarmlet.cli.daemon_commands"),
     "swarmlet.cli.commands.install": ("swarmlet.install",),
@@ -37,7 +39,7 @@ for name in sys.argv[1:]:
 
 def test_all_that_commands_import_loads_without_linux():
     graph = grimp.build_graph("swarmlet", exclude_type_checking_imports=True, cache_dir=None)
-    pending = graph.find_descendants("swarmlet.cli") - {
+    pending = set(COMMAND_MODULES) - {
         "swarmlet.cli.daemon_commands",
         "swarmlet.cli.commands.system.sockets",
     }

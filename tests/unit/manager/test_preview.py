@@ -12,7 +12,7 @@ from swarmlet.api.errors import TooOld
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.wire import TOO_OLD
-from swarmlet.cli.losses import restarted
+from swarmlet.client.losses import restarted
 from swarmlet.dashboard.stacks import cluster_of
 from swarmlet.manager.preview import losses_in_steps, outcome
 from swarmlet.manager.preview.change import ProposedChange

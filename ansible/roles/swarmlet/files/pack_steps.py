@@ -10,7 +10,7 @@ with (
     tempfile.NamedTemporaryFile(prefix="swarmlet-steps.", suffix=".pyz", delete=False) as file,
     zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as program,
 ):
-    program.writestr("__main__.py", "from swarmlet.cli.provision.playbook import main\nmain()\n")
+    program.writestr("__main__.py", "from swarmlet.provision.playbook import main\nmain()\n")
     for path in sorted(checkout.glob("swarmlet/**/*.py")):
         program.write(path, path.relative_to(checkout))
 sys.stdout.write(file.name)

@@ -1,5 +1,5 @@
 ---
-# Runs `swarmlet_step` of the checkout's swarmlet/cli/provision/playbook.py on a manager, whichever release
+# Runs `swarmlet_step` of the checkout's swarmlet/provision/playbook.py on a manager, whichever release
 # that has; sets `swarmlet_step_result`.
 - name: Run a step of node upgrade
   check_mode: false

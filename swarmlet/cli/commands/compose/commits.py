@@ -9,10 +9,10 @@ from __future__ import annotations
 from contextlib import suppress
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.losses import Warnings
-from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.losses import Warnings
+from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.compose.up.discovery import Origin
 from swarmlet.compose.up.git import head_commit, lacks_commit
 from swarmlet.rules.notices import Notice

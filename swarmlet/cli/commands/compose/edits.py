@@ -19,16 +19,16 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.unset_variables import lost_variables
 from swarmlet.cli.commands.compose.up import Swarm, read_swarm, with_only
 from swarmlet.cli.commands.stack.deploy import carry_out
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter
-from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.client import attention
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import stack_filter
+from swarmlet.client.stack_client import cluster_of, result_of
+from swarmlet.client.terminal import one_line
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.up.changes import listed
 from swarmlet.compose.up.names import object_name, service_name

@@ -6,7 +6,6 @@ from typing import Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.flags import (
     accepted,
@@ -18,14 +17,21 @@ from swarmlet.cli.commands.compose.flags import (
 from swarmlet.cli.commands.service.logs import log_flags, log_options, write_logs
 from swarmlet.cli.commands.stack.group import ROLLBACK_HELP, change_flags, ls, rollback_flags
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Choice, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag
-from swarmlet.cli.framework.flags import filter_flag, format_flag, quiet_flag, task_flags, together
-from swarmlet.cli.losses import allow_flag
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import filters_of, stack_filter, warn
+from swarmlet.cli.framework.flags import (
+    allow_flag,
+    filter_flag,
+    format_flag,
+    quiet_flag,
+    task_flags,
+    together,
+)
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, stack_filter, warn
 from swarmlet.rules.slot_tasks import age_order
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
@@ -35,7 +41,7 @@ _LAZY = {
     "cp": Lazy(_TASKS, "cp", "Copy a file or folder from a service's first task, or into all its tasks"),
     "exec": Lazy(_TASKS, "exec_command", "Execute a command in a running task of a service"),
     "import": Lazy(
-        "swarmlet.cli.commands.compose.importing.command",
+        "swarmlet.cli.commands.compose.importing",
         "import_data",
         "Bring the project's data from the server where Docker Compose ran it",
     ),
@@ -117,7 +123,7 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
 def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Remove the project's stack, or some of its services, and keep the volumes"""
     from swarmlet.cli.commands.compose.lifecycle import take_down
-    from swarmlet.cli.work import Work
+    from swarmlet.client.work import Work
 
     with Work.on_stack(options.connect(), project.name(), is_partial=bool(args)) as work:
         take_down(work, args, given)
@@ -146,7 +152,7 @@ for _verb, (_help, _flags) in {
     @click.pass_context
     def _change_state(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
         from swarmlet.cli.commands.compose.lifecycle import change_state
-        from swarmlet.cli.work import Work
+        from swarmlet.client.work import Work
 
         client = ctx.obj.connect()
         with Work.on_stack(client, project.name(), is_partial=True) as work:

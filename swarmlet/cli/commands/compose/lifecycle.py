@@ -17,21 +17,21 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.pushed_images import is_pushed
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.commits import check_commit
 from swarmlet.cli.commands.compose.edits import bring_files, warn_of_edits
 from swarmlet.cli.commands.compose.up import warn_of_stale_files
 from swarmlet.cli.commands.stack.deploy import carry_out
 from swarmlet.cli.commands.stack.remove import remove_services, remove_stacks
-from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.images.resolve import put_images
-from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter, warn
-from swarmlet.cli.stack_client import cluster_of, result_of
-from swarmlet.cli.work import Work
+from swarmlet.client import attention
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, fail_with, failures_of
+from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
+from swarmlet.client.requests import stack_filter, warn
+from swarmlet.client.stack_client import cluster_of, result_of
+from swarmlet.client.terminal import one_line
+from swarmlet.client.work import Work
 from swarmlet.compose.up.deployed import untracked_sources
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies

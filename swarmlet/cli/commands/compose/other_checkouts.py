@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.commits import deployed_commit
+from swarmlet.client.client import Client
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up import git

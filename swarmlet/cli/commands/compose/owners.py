@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import click
 
-from swarmlet.cli import attention
-from swarmlet.cli.output.terminal import one_line
+from swarmlet.client import attention
+from swarmlet.client.terminal import one_line
 from swarmlet.compose.project import Source
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.amendment import amended

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.requests import stack_filter
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import stack_filter
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
     from swarmlet.compose.project import Project
     from swarmlet.compose.up.discovery import Options, Origin
     from swarmlet.compose.up.reader import Application

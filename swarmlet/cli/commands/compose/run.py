@@ -16,8 +16,6 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, RUN_SPECS_LEVEL, require_feature
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.edits import (
     first_line,
@@ -31,11 +29,13 @@ from swarmlet.cli.commands.compose.unset_variables import set_variables
 from swarmlet.cli.commands.compose.up import RESOLUTIONS, Swarm, news, warn_of_stale_files, with_only
 from swarmlet.cli.commands.service.exec import Connection, run_request
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.losses import ALLOW_FLAG, refuse_data_loss
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter, warn
-from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.client import attention
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.losses import ALLOW_FLAG, refuse_data_loss
+from swarmlet.client.requests import stack_filter, warn
+from swarmlet.client.stack_client import cluster_of, result_of
+from swarmlet.client.terminal import one_line
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.project import absolute
 from swarmlet.compose.syntax import split_volume

@@ -15,18 +15,17 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
 from swarmlet.cli.commands.compose.flags import accepted, pull_flag, registry_auth_flag
 from swarmlet.cli.commands.service.exec import ENTRYPOINT, FLAGS, Connection, exec_spec
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import by_position, files
-from swarmlet.cli.framework.flags import quiet_flag, together
-from swarmlet.cli.losses import allow_flag
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.cli.framework.flags import allow_flag, quiet_flag, together
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
 
 # Both get the source and the destination, and run in the task or here. Only the source's name is unpacked.
 # A file that is mounted by itself cannot be replaced, only rewritten.

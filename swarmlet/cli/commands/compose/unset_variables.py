@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose import project
-from swarmlet.cli.errors import DaemonError
-from swarmlet.cli.stack_client import cluster_of, result_of
+from swarmlet.client.client import Client
+from swarmlet.client.errors import DaemonError
+from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.names import service_name

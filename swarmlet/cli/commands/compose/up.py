@@ -14,22 +14,22 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_run
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.compose.commits import check_commit
 from swarmlet.cli.commands.compose.other_checkouts import other_checkouts
 from swarmlet.cli.commands.compose.owners import ask_for_owners, warn_of_unowned
 from swarmlet.cli.commands.compose.project import warnings_of
 from swarmlet.cli.commands.compose.unset_variables import LostVariables, lost_variables, set_variables
 from swarmlet.cli.commands.stack.deploy import carry_out, plan_stack
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.losses import Warnings
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.tasks import ingress_ports
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter, warn
-from swarmlet.cli.stack_client import cluster_of, result_of
-from swarmlet.cli.work import Work
+from swarmlet.client import attention
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.losses import Warnings
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import stack_filter, warn
+from swarmlet.client.stack_client import cluster_of, result_of
+from swarmlet.client.terminal import one_line
+from swarmlet.client.work import Work
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.deployed import Deployed, find_deployed
 from swarmlet.compose.up.reader import Application

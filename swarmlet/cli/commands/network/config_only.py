@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from swarmlet.cli import pb
-from swarmlet.cli.errors import DaemonError
+from swarmlet.client import pb
+from swarmlet.client.errors import DaemonError
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 T = TypeVar("T")
 

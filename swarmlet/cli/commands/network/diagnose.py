@@ -11,10 +11,10 @@ import click
 from google.protobuf.json_format import MessageToDict
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import hostnames
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import hostnames
 from swarmlet.transport.ttrpc.blocking import CallFailed
 from swarmlet.util.plurals import counted
 

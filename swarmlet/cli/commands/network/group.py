@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.wire import TASKS_STOPPING, TASKS_STOPPING_SECONDS
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.commands.network.config_only import (
     config_networks,
@@ -17,17 +16,18 @@ from swarmlet.cli.commands.network.config_only import (
     or_config_network,
     remove_config_network,
 )
-from swarmlet.cli.errors import CliError, DaemonError, NotFound, for_each
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag, template_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of, warn
 from swarmlet.cli.values import natural_key, short_id
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, DaemonError, NotFound, for_each
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, warn
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 _HEADERS = {
     "ID": "NETWORK ID",

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.cli import pb
 from swarmlet.cli.commands.service.flags import (
     CREATE_HELP,
     UPDATE_HELP,
@@ -19,18 +18,19 @@ from swarmlet.cli.commands.service.flags import (
     update_flags,
 )
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags, show_preview
-from swarmlet.cli.errors import CliError, fail_with, for_each
 from swarmlet.cli.framework.command import Command, Flag, usage_line
 from swarmlet.cli.framework.completion import names
-from swarmlet.cli.framework.flags import detach_flag, quiet_flag
-from swarmlet.cli.losses import ALLOW_FLAG, Warnings, allow_flag, losses_of, refuse_data_loss
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import resolve_files, warn
+from swarmlet.cli.framework.flags import allow_flag, detach_flag, quiet_flag
 from swarmlet.cli.values import parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, fail_with, for_each
+from swarmlet.client.losses import ALLOW_FLAG, Warnings, losses_of, refuse_data_loss
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import resolve_files, warn
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
     from swarmlet.stack.preview import Preview
 
 _complete = names("services")
@@ -268,7 +268,7 @@ def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.
 
 def _preview(client: Client, reference: str, edit: Callable[[pb.Service], None] | None) -> Preview:
     """Previews the update that `edit` makes; without one, a rollback."""
-    from swarmlet.cli.stack_client import cluster_of, result_of
+    from swarmlet.client.stack_client import cluster_of, result_of
     from swarmlet.stack.preview import preview_rollback, preview_update
 
     current = client.get(pb.Service, reference)
@@ -283,7 +283,7 @@ def _credentials(image: str, given: Mapping[str, Any]) -> bytes:
     """The credentials for the image's registry, if the nodes should get them."""
     if not given["with_registry_auth"]:
         return b""
-    from swarmlet.cli.images.registry_auth import registry_auth
+    from swarmlet.client.registry_auth import registry_auth
 
     return registry_auth(image)
 

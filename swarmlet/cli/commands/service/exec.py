@@ -18,14 +18,14 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.service.flags import parse_env, parse_words
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.framework.flags import together
-from swarmlet.cli.losses import Warnings
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.losses import Warnings
+from swarmlet.client.options import GlobalOptions
 from swarmlet.rules.writers import rerun_warning
 
 _CHUNK_BYTES = 32 << 10

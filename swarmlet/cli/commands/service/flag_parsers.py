@@ -2,7 +2,7 @@
 
 Each parser takes one flag's text and gives the message that goes into the spec; it
 raises ValueError with Docker's words. Names of networks, secrets and configs are left
-as they are: `cli.requests` and control put ids in their place.
+as they are: `client.requests` and control put ids in their place.
 """
 
 from __future__ import annotations

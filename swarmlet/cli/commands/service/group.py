@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.wire import SCHEDULES_PAUSED
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect, inspect_flags
-from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
 from swarmlet.cli.framework.command import Group, Lazy
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import filter_flag, list_flags, task_flags
-from swarmlet.cli.losses import Warnings, losses_of
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, write_rows
-from swarmlet.cli.requests import filters_of, print_each
 from swarmlet.cli.values import familiar_image, natural_key, short_id
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
+from swarmlet.client.losses import Warnings, losses_of
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, print_each
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 _HEADERS = {
     "ID": "ID",

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.framework.completion import names
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, write_rows
-from swarmlet.cli.output.terminal import one_line
 from swarmlet.cli.values import ellipsis, familiar_image, human_duration, parse_uint
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.terminal import one_line
 
 if TYPE_CHECKING:
     from swarmlet.control.revision_changes import HistoryEntry

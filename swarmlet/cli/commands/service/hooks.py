@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import print_each
+from swarmlet.client import pb
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import print_each
 
 _HEADERS = {"ID": "ID", "Service": "SERVICE", "CreatedAt": "CREATED"}
 _LOCAL_ONLY = (

@@ -14,16 +14,16 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.logposition import LogPosition
 from swarmlet.api.taskstate import place_of
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, NotFound
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import together
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.tasks import Names
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import stack_filter
 from swarmlet.cli.values import parse_moment, parse_uint, short_id
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, NotFound
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import stack_filter
+from swarmlet.client.terminal import one_line
 
 ALL_LINES = -1
 SORTED_BYTES_MAX = 64 << 20

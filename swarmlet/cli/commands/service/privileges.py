@@ -11,8 +11,8 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.host_access import set_security_options
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.values import parse_fields
+from swarmlet.client.errors import CliError
 
 
 def parse_gpus(text: str) -> list[pb.DeviceRequest]:

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 import click
 
 from swarmlet.api.features import REBALANCE_RESULTS_LEVEL
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError, fail_with, failures_of
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import names
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import hostnames, warn
 from swarmlet.cli.wait.timeout import may_be_left
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, fail_with, failures_of
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import hostnames, warn
 from swarmlet.util.plurals import counted
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 
 @click.command("rebalance", cls=Command, usage="[OPTIONS] [SERVICE...]", completes=names("services"))
@@ -54,7 +54,7 @@ def rebalance(options: GlobalOptions, args: tuple[str, ...], detach: bool) -> No
 
 def _announce_stops(services: Sequence[pb.Service]) -> None:
     """Names the services that a move would interrupt. Raises CliError if a user at a terminal declines."""
-    from swarmlet.cli.losses import Warnings
+    from swarmlet.client.losses import Warnings
     from swarmlet.placement.overlap import rebalance_warnings
 
     if warnings := rebalance_warnings(each.spec for each in services):

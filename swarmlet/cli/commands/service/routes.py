@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.values import parse_fields
+from swarmlet.client.errors import CliError
 from swarmlet.rules.routes.options import canonical_ranges, parse_options
 from swarmlet.rules.routes.spec import canonical_route, in_order, parse_route, route_name, route_text
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 
 def parse_added(text: str) -> pb.Route:

@@ -17,8 +17,8 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import job_of
 from swarmlet.api.modes import is_job
 from swarmlet.cli.commands.service.privileges import set_privileges
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.requests import set_given, warn
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import set_given, warn
 from swarmlet.registry.reference import with_tag
 from swarmlet.rules.privileges import capabilities
 from swarmlet.util.textfile import decode

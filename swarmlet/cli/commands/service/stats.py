@@ -12,11 +12,11 @@ from swarmlet.api import pb
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.output.terminal import unescaped_stdout
-from swarmlet.cli.requests import hostnames, warn
 from swarmlet.cli.values import format_bytes, format_size, natural_key, short_id
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import hostnames, warn
+from swarmlet.client.terminal import unescaped_stdout
 
 _HEADERS = {
     "ID": "TASK ID",

@@ -33,9 +33,9 @@ from swarmlet.cli.commands.service.spec import (
     set_rollouts,
     set_schedule,
 )
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.tasks import host_port
-from swarmlet.cli.requests import set_given
+from swarmlet.client.errors import CliError
+from swarmlet.client.requests import set_given
 from swarmlet.rules.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.rules.scaling import set_replicas
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields

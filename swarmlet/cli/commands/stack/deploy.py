@@ -13,20 +13,20 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskcause import cause_of
-from swarmlet.cli import attention
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.images.build import build_images
 from swarmlet.cli.images.resolve import put_images
-from swarmlet.cli.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.cli.output.screen import display_for
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
-from swarmlet.cli.wait.timeout import INTERRUPTED, may_be_left
-from swarmlet.cli.work import Work
+from swarmlet.cli.wait.timeout import may_be_left
+from swarmlet.client import attention
+from swarmlet.client.client import Client
+from swarmlet.client.errors import INTERRUPTED, CliError
+from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
+from swarmlet.client.stack_client import cluster_of, result_of
+from swarmlet.client.terminal import one_line
+from swarmlet.client.work import Work
 from swarmlet.compose.convert import Stack
 from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment

@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group, Lazy
 from swarmlet.cli.framework.completion import files, for_flag, names, words
 from swarmlet.cli.framework.flags import (
+    allow_flag,
     detach_flag,
     filter_flag,
     format_flag,
@@ -25,12 +24,13 @@ from swarmlet.cli.framework.flags import (
     task_flags,
     together,
 )
-from swarmlet.cli.losses import allow_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import echo, write_rows
-from swarmlet.cli.requests import count_stacks, filters_of, stack_filter, warn
 from swarmlet.cli.values import natural_key, parse_uint
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import count_stacks, filters_of, stack_filter, warn
 from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def stack() -> None:
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
-    from swarmlet.cli.work import Work
+    from swarmlet.client.work import Work
     from swarmlet.compose.convert import convert
     from swarmlet.compose.limits import read_file
     from swarmlet.compose.project import read
@@ -216,7 +216,7 @@ def services(
 def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: WaitTimeout | None) -> None:
     """Remove one or more stacks"""
     from swarmlet.cli.commands.stack.remove import remove_stacks
-    from swarmlet.cli.work import Work
+    from swarmlet.client.work import Work
     from swarmlet.rules.work import stack_subject
 
     names = [_stack_name(name) for name in args]

@@ -11,15 +11,15 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_to_run, needs_no_service
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, fail_with
-from swarmlet.cli.losses import Warnings, losses_of
 from swarmlet.cli.output.screen import Display, display_for
-from swarmlet.cli.requests import kind_of, stack_filter
-from swarmlet.cli.stack_client import cluster_of, result_of
 from swarmlet.cli.values import short_id
 from swarmlet.cli.wait.progress import ServiceEvents
-from swarmlet.cli.work import Work, is_overtaken
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, fail_with
+from swarmlet.client.losses import Warnings, losses_of
+from swarmlet.client.requests import kind_of, stack_filter
+from swarmlet.client.stack_client import cluster_of, result_of
+from swarmlet.client.work import Work, is_overtaken
 from swarmlet.convergence.convergence import REQUEUE_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.stop_settings import grace_period_ns

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
+from swarmlet.client.client import Client
 from swarmlet.compose.up.archive import read_archive
 from swarmlet.compose.up.changes import short_names
 from swarmlet.compose.up.deployed import SOURCE_LABEL

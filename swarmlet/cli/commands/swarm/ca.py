@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.flags import quiet_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.cli.wait.timeout import may_be_left
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
 from swarmlet.util.textfile import decode
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 POLL_SECONDS = 0.2
 """The pause between looks at the nodes, as in Docker."""

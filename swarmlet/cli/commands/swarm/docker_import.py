@@ -16,10 +16,12 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.networkresource import read_resource
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.network.config_only import config_networks, create_config_network
-from swarmlet.cli.errors import CliError, fail_with, failures_of
-from swarmlet.cli.migration.objects import (
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, fail_with, failures_of
+from swarmlet.client.requests import warn
+from swarmlet.client.work import importing
+from swarmlet.migration.swarm.objects import (
     Specs,
     create_missing,
     is_made_by_users,
@@ -27,8 +29,6 @@ from swarmlet.cli.migration.objects import (
     network_spec,
     service_spec,
 )
-from swarmlet.cli.requests import warn
-from swarmlet.cli.work import importing
 
 
 @dataclass

@@ -11,7 +11,6 @@ import click
 
 from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
 from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX, TICK_NS, TOO_OLD
-from swarmlet.cli import pb
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags, acme_secret_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
@@ -24,7 +23,6 @@ from swarmlet.cli.commands.swarm.lock import (
     warn_of_absent_managers,
 )
 from swarmlet.cli.commands.swarm.restore import restore, resume
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.completion import files, words
 from swarmlet.cli.framework.flags import (
@@ -33,8 +31,6 @@ from swarmlet.cli.framework.flags import (
     kernel_settings_flag,
     leave_docker_flags,
 )
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import availability_of, set_given, warn
 from swarmlet.cli.values import (
     DURATION,
     UnmetRequirement,
@@ -44,6 +40,10 @@ from swarmlet.cli.values import (
     parse_uint,
     parse_uint32,
 )
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import availability_of, set_given, warn
 from swarmlet.util.textfile import decode
 
 MEMBERSHIP_SECONDS = 60.0
@@ -192,9 +192,9 @@ def _init_host(
     options: GlobalOptions, text: str, request: pb.SwarmInitRequest, given: dict[str, Any]
 ) -> None:
     from swarmlet.cli.commands.context import select
-    from swarmlet.cli.migration.move import requested_move
-    from swarmlet.cli.provision.enroll import init_swarm
-    from swarmlet.cli.provision.host import hosts_from
+    from swarmlet.migration.swarm.move import requested_move
+    from swarmlet.provision.enroll import init_swarm
+    from swarmlet.provision.host import hosts_from
 
     (host,) = hosts_from([text])
     if request.force_new_cluster:
@@ -485,7 +485,7 @@ def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
 def _router_login(given: dict[str, Any]) -> bytes:
     if not given["with_registry_auth"]:
         return b""
-    from swarmlet.cli.images.registry_auth import registry_auth
+    from swarmlet.client.registry_auth import registry_auth
 
     if not (image := given["router_image"]):
         raise CliError("--with-registry-auth needs --router-image")
@@ -529,9 +529,9 @@ def import_docker(
     from swarmlet.cli.commands.swarm.docker_import import read, recreate
 
     if args[0].startswith("ssh://"):
-        from swarmlet.cli.migration import importer
-        from swarmlet.cli.migration.engine import Engine
-        from swarmlet.cli.provision.host import hosts_from
+        from swarmlet.migration.engine import Engine
+        from swarmlet.migration.swarm import importer
+        from swarmlet.provision.host import hosts_from
 
         manager = Engine(*hosts_from(args))
         if dry_run:

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.framework.command import BoolFlag, Command
-from swarmlet.cli.losses import Warnings
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import warn
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, DaemonError
+from swarmlet.client.losses import Warnings
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
 from swarmlet.util.textfile import decode
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 UNLOCK_SECONDS = 60.0
 """A manager reads all of its state before it answers."""

@@ -19,19 +19,19 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.taskcause import has_cause
 from swarmlet.api.wire import SCHEDULES_PAUSED
-from swarmlet.cli.client import Client
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
-from swarmlet.cli.errors import CliError, NotFound, fail_with, failures_of
 from swarmlet.cli.images.resolve import list_images, lost_images
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.provision import enroll
-from swarmlet.cli.provision.host import Host, Refused
-from swarmlet.cli.provision.repository import Repository
-from swarmlet.cli.provision.waiting import wait_until
-from swarmlet.cli.requests import warn
-from swarmlet.cli.wait.stalled import not_running
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
+from swarmlet.client.stalled import not_running
 from swarmlet.databases.databases import dump_command
+from swarmlet.provision import enroll
+from swarmlet.provision.host import Host, Refused
+from swarmlet.provision.repository import Repository
+from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.storage import claimable_names
 from swarmlet.rules.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
 

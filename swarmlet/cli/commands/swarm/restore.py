@@ -6,14 +6,14 @@ from typing import Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.node_install import join_request
 from swarmlet.cli.commands.volume.restore import at_flag
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.framework.flags import advertise_flag, context_flag, data_path_flag, kernel_settings_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.values import DURATION, parse_positive_duration
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
 
 
 @click.command("restore", cls=Command, usage="[OPTIONS] USER@HOST [USER@HOST...]")
@@ -47,8 +47,8 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     until "swarm resume". If it is interrupted, run it again.
     """
     from swarmlet.cli.commands.swarm.recovery import Settings, recover
-    from swarmlet.cli.provision.host import hosts_from
-    from swarmlet.cli.provision.repository import Repository
+    from swarmlet.provision.host import hosts_from
+    from swarmlet.provision.repository import Repository
 
     if not given["repository"] or not given["credentials_file"]:
         raise CliError("give the repository with --from, and its credentials with --credentials-file")

@@ -9,15 +9,15 @@ from datetime import UTC, datetime
 import click
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError, DaemonError, fail_with
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.flags import format_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.output.pretty import ago
-from swarmlet.cli.requests import filters_of, hostnames
 from swarmlet.cli.values import ellipsis, format_size, natural_key, parse_moment, short_id
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, DaemonError, fail_with
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, hostnames
 from swarmlet.rules.disks import used_percent
 from swarmlet.transport.ttrpc.blocking import StatusCode
 

@@ -8,15 +8,15 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import Command
 from swarmlet.cli.framework.flags import filter_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.format_template import Fields, Template, to_json
 from swarmlet.cli.output.formatting import echo_rendered
-from swarmlet.cli.output.terminal import one_line
-from swarmlet.cli.requests import filters_of, warn
 from swarmlet.cli.values import parse_moment
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, warn
+from swarmlet.client.terminal import one_line
 
 _SCOPE = "swarm"
 

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.daemon import state_dir_flag
 from swarmlet.cli.commands.on_host import on_named_host
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group, Lazy
 from swarmlet.cli.framework.flags import advertise_flag, context_flag, kernel_settings_flag, template_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.format_template import Fields, Template
-from swarmlet.cli.requests import warn
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
 from swarmlet.util.textfile import decode
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 PASSPHRASE = "SWARMLET_BACKUP_PASSPHRASE"
 TRANSFER_SECONDS = 600.0
@@ -144,8 +144,8 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
         )
     else:
         from swarmlet.cli.commands.context import select
-        from swarmlet.cli.provision import enroll
-        from swarmlet.cli.provision.host import hosts_from
+        from swarmlet.provision import enroll
+        from swarmlet.provision.host import hosts_from
 
         (host,) = hosts_from(args[1:])
         host.check()

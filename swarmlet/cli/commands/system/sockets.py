@@ -9,8 +9,8 @@ import click
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.cli.commands.daemon import daemon
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import Command
+from swarmlet.client.errors import CliError
 from swarmlet.node.sockets.listeners import Listeners
 
 

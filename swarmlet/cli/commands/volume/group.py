@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.commands.volume.restore import restore
 from swarmlet.cli.commands.volume.transfer import export, import_archive, move, node_flag, replica_flag
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Group
 from swarmlet.cli.framework.completion import by_position, names
 from swarmlet.cli.framework.flags import filter_flag, format_flag, template_flag
-from swarmlet.cli.options import GlobalOptions
 from swarmlet.cli.output.formatting import write_rows
-from swarmlet.cli.requests import filters_of, print_each, warn
 from swarmlet.cli.values import format_size
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import filters_of, print_each, warn
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
 _HEADERS = {
     "Name": "VOLUME NAME",

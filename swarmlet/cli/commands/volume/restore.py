@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
 from swarmlet.cli.commands.volume.transfer import node_flag, replica_flag, wait_for_users
-from swarmlet.cli.commands.volume.upload import Upload
-from swarmlet.cli.errors import CliError, DaemonError
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.framework.completion import files, for_flag, names
 from swarmlet.cli.framework.flags import quiet_flag
-from swarmlet.cli.losses import Warnings
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
 from swarmlet.cli.wait.timeout import wait_timeout_flag
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError, DaemonError
+from swarmlet.client.losses import Warnings
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
+from swarmlet.client.upload import Upload
 from swarmlet.util.quantities import parse_moment
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
+    from swarmlet.client.client import Client
 
     Responses = Generator[pb.RestoreVolumeResponse, None, None]
 

@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli import pb
-from swarmlet.cli.commands.volume.upload import Upload
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.completion import by_position, files, for_flag, names
 from swarmlet.cli.framework.flags import Flags, quiet_flag
-from swarmlet.cli.options import GlobalOptions
-from swarmlet.cli.requests import warn
 from swarmlet.cli.values import format_size
 from swarmlet.cli.wait.timeout import may_be_left, wait_timeout_flag
+from swarmlet.client import pb
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.requests import warn
+from swarmlet.client.upload import Upload
 from swarmlet.convergence.timeout import WaitTimeout
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import Client
     from swarmlet.cli.output.screen import Display
+    from swarmlet.client.client import Client
 
 replica_flag = click.option(
     "--replica",
@@ -142,7 +142,7 @@ def move(
 
 def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeResponse:
     """Sends the request, and again once the user knows what else it does. Raises CliError."""
-    from swarmlet.cli.losses import Warnings
+    from swarmlet.client.losses import Warnings
 
     warnings = Warnings()
     response: pb.MoveVolumeResponse

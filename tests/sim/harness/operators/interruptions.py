@@ -17,14 +17,14 @@ from unittest import mock
 from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.cli.commands.compose.importing import run as importing
+from swarmlet.cli.commands.compose import import_steps
 from swarmlet.cli.commands.network import diagnose
-from swarmlet.cli.errors import failures_of
-from swarmlet.cli.provision import enroll, rolling, upgrade
-from swarmlet.cli.provision.host import Host
-from swarmlet.cli.remote import session
+from swarmlet.client.errors import failures_of
+from swarmlet.client.remote import session
 from swarmlet.control.base import ControlBase
 from swarmlet.control.interface import OPERATIONS
+from swarmlet.provision import enroll, rolling, upgrade
+from swarmlet.provision.host import Host
 from swarmlet.transport.ttrpc.blocking import Stub
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.operators.ssh_steps import hosts_without_ssh
@@ -168,7 +168,7 @@ class Trial:
                 mock.patch.object(session, "share", lambda _: None),
                 mock.patch.object(enroll, "parallel_failures_of", failures_of),
                 mock.patch.object(diagnose, "diagnose_new_nodes", lambda _: True),
-                mock.patch.object(importing, "OldServer", _OldServer),
+                mock.patch.object(import_steps, "OldServer", _OldServer),
             ):
                 stack.enter_context(patch)
             yield

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from swarmlet.cli.provision import remove, upgrade
-from swarmlet.cli.provision.host import Host
-from swarmlet.cli.remote import session
+from swarmlet.client.remote import session
+from swarmlet.provision import remove, upgrade
+from swarmlet.provision.host import Host
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.world.clusterworld import ClusterWorld
 

@@ -16,18 +16,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
-from pkgutil import walk_packages
 from types import ModuleType, SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
 import grpc
 
-from swarmlet import cli
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2
-from swarmlet.cli import client, root
+from swarmlet.cli import root
+from swarmlet.client import client
 from swarmlet.control.grpc import add_control_to_server
 from swarmlet.control.interface import CallOptions
 from swarmlet.convergence.convergence import Convergence
@@ -37,6 +36,7 @@ from swarmlet.registry.reference import ImageReference
 from swarmlet.transport.connection import Connection
 from swarmlet.transport.ttrpc import blocking
 from swarmlet.transport.ttrpc.server import Server
+from tests.command_modules import COMMAND_MODULES
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.world.cluster_hosts import SimManager, manager_on
 from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
@@ -145,7 +145,7 @@ def _main(words: list[str]) -> Result:
 @functools.cache
 def _blocking_imports() -> list[tuple[ModuleType, str, object]]:
     """Where the modules of commands have imported what blocks, and what they get instead."""
-    modules = [importlib.import_module(each.name) for each in walk_packages(cli.__path__, "swarmlet.cli.")]
+    modules = [importlib.import_module(name) for name in COMMAND_MODULES]
     return [
         (module, name, stand_in)
         for original, stand_in in lockstep.stand_ins().items()

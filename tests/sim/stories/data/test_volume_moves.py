@@ -10,7 +10,7 @@ import click
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli import losses
+from swarmlet.client import losses
 from swarmlet.manager import volume_mover
 from swarmlet.rules.volumes import is_moving, volume_names
 from tests.sim.harness.operators.member_operator import operating

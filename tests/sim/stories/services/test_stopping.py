@@ -12,7 +12,7 @@ import yaml
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
-from swarmlet.cli import attention
+from swarmlet.client import attention
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour

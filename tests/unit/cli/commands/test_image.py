@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import pushed_name
 from swarmlet.cli.commands.swarm.recovery import _wait_for_services
-from swarmlet.cli.options import GlobalOptions
+from swarmlet.client.options import GlobalOptions
 
 VARIANTS = [pb.ImageVariant(platform="linux/arm64", digest="sha256:1", size_bytes=5_000_000)]
 NAME = pushed_name("shop", VARIANTS)

@@ -8,9 +8,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.cli.commands.network import diagnose
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.provision import enroll, replace
+from swarmlet.client.errors import CliError
 from swarmlet.control.bootstrap import new_node
+from swarmlet.provision import enroll, replace
 from swarmlet.rules.departure import CERTIFICATE_EXPIRED
 from swarmlet.rules.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli import contexts
+from swarmlet.client import contexts
 from swarmlet.rules.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
 from tests.builders import a_service, a_task

@@ -8,10 +8,10 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli import pb as pb_of_commands
 from swarmlet.cli.commands.swarm import lock
-from swarmlet.cli.errors import CliError
-from swarmlet.cli.losses import Warnings
+from swarmlet.client import pb as pb_of_commands
+from swarmlet.client.errors import CliError
+from swarmlet.client.losses import Warnings
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, lines, node, service, task
 
 

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.cli.commands.volume import restore
 from swarmlet.cli.commands.volume.restore import restore_volume
-from swarmlet.cli.errors import CliError
+from swarmlet.client.errors import CliError
 
 KEPT = "data.superseded-20260301-120000"
 

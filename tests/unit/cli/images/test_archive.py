@@ -10,9 +10,9 @@ import tarfile
 
 import pytest
 
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.images.archive import SavedImage, write_archive
 from swarmlet.cli.images.push import spec_of, usable_variants
+from swarmlet.client.errors import CliError
 
 BASE, APPLICATION = b"base" * 1000, b"application" * 100
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.client import Client
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.images.archive import SavedImage, write_archive
 from swarmlet.cli.images.push import push, spec_of
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError
 from swarmlet.transport.ttrpc.blocking import CallFailed, StatusCode
 from tests.unit.cli.images.test_archive import APPLICATION, BASE, classic, tar_of
 
@@ -45,7 +45,7 @@ class Leaders:
 def pushed(monkeypatch, tmp_path):
     """Pushes an image to the leaders, and returns its archive."""
     for method in ("check", "await_restart"):
-        monkeypatch.setattr(f"swarmlet.cli.client.Address.{method}", lambda *_: None)
+        monkeypatch.setattr(f"swarmlet.client.client.Address.{method}", lambda *_: None)
 
     def pushed(leaders):
         client = Client(str(tmp_path / "socket"), 30, is_patient=False, stale=False, answer_bytes_max=None)

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.files import check_output, output_file
+from swarmlet.client.errors import CliError
 
 
 def write(path, content, *, overwrite=False):

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-from swarmlet.cli.errors import CliError
 from swarmlet.cli.output.format_template import Fields, Template, struct_of
+from swarmlet.client.errors import CliError
 
 _SYSTEM_PYTHON = Path("/usr/bin/python3")
 """Hosts run the daemon with it. Debian 12's is older than what developers use, and has other defects."""

@@ -90,7 +90,7 @@ COMPLETING = {
 
 @pytest.mark.parametrize(
     ("module", "environment"),
-    [("click", {}), ("swarmlet.cli.client", {}), ("swarmlet.cli.requests", COMPLETING)],
+    [("click", {}), ("swarmlet.client.client", {}), ("swarmlet.client.requests", COMPLETING)],
     ids=["while it starts", "while it works", "while the shell completes a word"],
 )
 def test_an_interrupted_command_ends_without_a_word(module: str, environment: dict[str, str]) -> None:

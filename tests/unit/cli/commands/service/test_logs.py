@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli import client
 from swarmlet.cli.commands.service import logs
 from swarmlet.cli.commands.service.logs import by_time
+from swarmlet.client import client
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, node, service, task
 
 

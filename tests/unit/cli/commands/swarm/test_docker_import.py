@@ -13,7 +13,7 @@ from swarmlet.api.docker_json import to_docker
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.networks import PREDEFINED_LABEL
 from swarmlet.cli.commands.swarm.docker_import import read
-from swarmlet.cli.errors import CliError
+from swarmlet.client.errors import CliError
 from tests.builders import a_network, a_secret
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.control.fakes import make_desk

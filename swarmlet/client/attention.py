@@ -1,0 +1,93 @@
+"""Collects what needs attention while a command runs, and prints it last, in one block.
+
+Among routine lines a warning is overlooked, and after the act it protects nobody. So what is destructive is
+printed twice: before the first change or question, and in the block. Outside a block all is printed at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+import click
+
+from swarmlet.client import requests
+from swarmlet.client.terminal import one_line
+from swarmlet.rules.notices import Notice
+
+HEADING = "Needs attention:"
+
+
+@contextmanager
+def block() -> Iterator[None]:
+    """Prints the notices that are added meanwhile at the end, also if the command fails."""
+    if _collected() is not None:
+        yield
+        return
+    meta = click.get_current_context().meta
+    notices = meta[__name__] = dict[Notice, bool]()
+    is_error_next = True
+    try:
+        yield
+        is_error_next = False
+    finally:
+        del meta[__name__]
+        requests.warn(_lines(notices))
+        if notices and is_error_next:
+            click.echo(err=True)
+
+
+def add(notices: Iterable[Notice]) -> None:
+    """Adds the notices to the block, each once."""
+    collected = _collected()
+    if collected is None:
+        requests.warn(one_line(str(notice)) for notice in notices)
+        return
+    for notice in notices:
+        collected.setdefault(notice, False)
+
+
+def warn(warnings: Iterable[str]) -> None:
+    """Adds warnings whose text has the remedy, such as a manager's. Outside a block they stay as they are."""
+    if _collected() is None:
+        requests.warn(warnings)
+    else:
+        add(Notice(text.removeprefix("Warning: ").removeprefix("WARNING: ")) for text in warnings)
+
+
+def warn_first(warnings: Iterable[str], prefix: str = "") -> None:
+    """Prints warnings about what is to be changed at once, after the destructive notices.
+
+    The block repeats them.
+    """
+    announce()
+    collected = _collected()
+    for text in warnings:
+        requests.warn([text], prefix)
+        if collected is not None:
+            collected[Notice(text, is_destructive=True)] = True
+
+
+def announce() -> None:
+    """Prints the destructive notices that are new. To be called before a change or a question."""
+    collected = _collected() or {}
+    for notice, is_announced in collected.items():
+        if notice.is_destructive and not is_announced:
+            requests.warn([one_line(notice.text)], "WARNING: ")
+            collected[notice] = True
+
+
+def _collected() -> dict[Notice, bool] | None:
+    """The notices of the open block, each with whether it was announced."""
+    context = click.get_current_context(silent=True)
+    return context.meta.get(__name__) if context else None
+
+
+def _lines(notices: Iterable[Notice]) -> Iterator[str]:
+    ordered = sorted(notices, key=lambda notice: not notice.is_destructive)
+    if ordered:
+        yield f"\n{HEADING}"
+    for notice in ordered:
+        yield f"- {one_line(notice.text)}"
+        yield from (f"  {one_line(line)}" for line in notice.remedy.split("\n") if line)
+        yield from (one_line(line) for line in notice.snippet.split("\n") if line)

@@ -1,0 +1,60 @@
+"""The error that commands fail with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from swarmlet.transport.ttrpc.blocking import StatusCode
+
+INTERRUPTED = 130
+"""The exit status after Ctrl-C."""
+
+Item = TypeVar("Item")
+
+
+class CliError(Exception):
+    """An error for the user; its text is all that is printed."""
+
+    exit_code = 1
+
+
+class CannotConnect(CliError):
+    """No daemon was reached."""
+
+
+class DaemonError(CliError):
+    """The daemon refused or failed; `code` is gRPC's, and `kind` is that of the `SwarmletError`, if any."""
+
+    def __init__(self, text: str, code: StatusCode, kind: str = "") -> None:
+        super().__init__(f"Error response from daemon: {text}")
+        self.reason = text
+        self.code = code
+        self.kind = kind
+
+
+class NotFound(DaemonError):
+    """Nothing has that name or id."""
+
+
+def fail_with(errors: Sequence[str]) -> None:
+    """Raises CliError with all of `errors`, when there are any."""
+    if errors:
+        raise CliError("\n".join(errors))
+
+
+def failures_of(act: Callable[[Item], object], items: Iterable[Item]) -> list[str]:
+    """Calls `act` for every item, even after a failure; returns what went wrong."""
+    errors = []
+    for item in items:
+        try:
+            act(item)
+        except CliError as error:
+            errors.append(str(error))
+    return errors
+
+
+def for_each(references: Iterable[str], act: Callable[[str], object]) -> None:
+    """Calls `act` for every item, even after a failure; then raises one CliError with all failures."""
+    fail_with(failures_of(act, references))

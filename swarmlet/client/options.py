@@ -1,0 +1,92 @@
+"""The global options: where the daemon is, and how long to retry."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NamedTuple
+
+from swarmlet.client import contexts
+from swarmlet.client.errors import CannotConnect, CliError
+
+if TYPE_CHECKING:
+    from swarmlet.client.client import Client
+
+TYPED_WORDS = "swarmlet.typed"
+"""In click's `meta`: the words that each group has got, from the root on."""
+
+
+class GlobalOptions(NamedTuple):
+    host: str
+    """Empty for what the environment or the context says."""
+    timeout_seconds: float
+    is_patient: bool = False
+    """Whether the user set the timeout, so that it also applies when waiting looks hopeless."""
+    stale: bool = False
+    """Whether reads return this manager's own, possibly outdated state without asking the leader."""
+    answer_bytes_max: int | None = None
+    """Longer answers count as failures."""
+    context: str = ""
+
+    def choose(self) -> tuple[str, str]:
+        """Returns the hosts and the context's name; see `contexts.choose`. Raises CliError."""
+        with user_errors():
+            return contexts.choose(self.host, self.context, os.environ)
+
+    def connect(self) -> Client:
+        """Connects to the daemon. Raises CannotConnect when no daemon listens or is starting."""
+        from swarmlet.client.client import Client
+
+        hosts, name = self.choose()
+        try:
+            return Client(
+                hosts,
+                self.timeout_seconds,
+                is_patient=self.is_patient,
+                stale=self.stale,
+                answer_bytes_max=self.answer_bytes_max,
+                context=name,
+            )
+        except CannotConnect as error:
+            raise CannotConnect("\n".join(filter(None, [str(error), _context_advice(name)]))) from None
+
+    def of_one_node(self) -> GlobalOptions:
+        """Returns options that reach one fixed node, for commands that change it.
+
+        Raises CliError if that is left to chance.
+        """
+        hosts, name = self.choose()
+        if hosts.startswith("ssh://") and "," in hosts:
+            raise CliError(
+                "this command acts on a single node: name it with -H, as one of " + hosts.replace(",", ", ")
+            )
+        if name:
+            # The node may be about to leave its swarm, or to start a new one.
+            with user_errors():
+                contexts.forget_learned(name)
+        return self._replace(host=hosts)
+
+
+def _context_advice(name: str) -> str:
+    """Says where the hosts came from, and how to choose others; empty if the user has named them."""
+    if name != contexts.DEFAULT:
+        return name and f'That is the context "{name}"; "swarmlet context ls" shows all contexts.'
+    if others := contexts.names()[1:]:
+        choice = others[0] if len(others) == 1 else "NAME"
+        return f'To reach the swarm of a context ({", ".join(others)}), run "swarmlet context use {choice}".'
+    return (
+        'To reach a swarm on other hosts, run "swarmlet context create NAME ssh://USER@HOST" '
+        'and "swarmlet context use NAME".'
+    )
+
+
+@contextmanager
+def user_errors() -> Iterator[None]:
+    """Turns the errors of `contexts` into CliError."""
+    try:
+        yield
+    except ValueError as error:
+        raise CliError(str(error)) from None
+    except OSError as error:
+        raise CliError(f"cannot write {error.filename}: {error.strerror}") from None

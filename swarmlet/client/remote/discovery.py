@@ -1,0 +1,130 @@
+"""Keeps a context's list of managers current, from what one of them knows.
+
+Only addresses are learned. Whether a host's key is trusted is left to ssh, as for every other host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from swarmlet.api.v1 import control_pb2
+from swarmlet.api.wire import STALE_METADATA
+from swarmlet.client import contexts, pb
+from swarmlet.client.remote.dial import INFO_TIMEOUT_SECONDS
+from swarmlet.client.remote.ssh import Destination
+from swarmlet.transport.ttrpc.blocking import CallFailed, Connection, StatusCode
+
+if TYPE_CHECKING:
+    from swarmlet.api.pb import Node
+
+SSH_LABEL = "swarmlet.ssh"
+"""A node's label with the [user@]host[:port] that it was added by."""
+
+
+def update(
+    name: str,
+    given: Sequence[str],
+    before: contexts.Learned,
+    host: Destination,
+    connection: Connection,
+    info: control_pb2.SwarmInfoResponse,
+) -> contexts.Learned:
+    """Returns what the context knows now, and stores it. `host` has answered with `info`. Never fails."""
+    members = {each.node_id for each in info.managers}
+    if set(before.managers.values()) == members and before.managers.get(host.url) == info.node_id:
+        return before
+    request = control_pb2.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
+    try:
+        response = connection.call(
+            "/swarmlet.v1.Control/ListNodes",
+            request.SerializeToString(),
+            INFO_TIMEOUT_SECONDS,
+            ((STALE_METADATA, "1"),),
+        )
+    except CallFailed as error:
+        if error.code() is StatusCode.DEADLINE_EXCEEDED:
+            # The late response would be taken for that of the next call.
+            connection.shut()
+        return before
+    nodes = [node for node in control_pb2.ListNodesResponse.FromString(response).nodes if node.id in members]
+    after = learn(given, before, host, info, nodes)
+    if after != before:
+        # The configuration may be read-only, as in a CI job.
+        with contextlib.suppress(OSError, ValueError):
+            contexts.save_learned(name, after)
+        new = [url for url in after.managers if url not in (*given, *before.managers)]
+        if new and sys.stderr.isatty() and "_SWARMLET_COMPLETE" not in os.environ:
+            print(
+                f'The context "{name}" now also has {", ".join(new)}. '
+                "Log in once with ssh, if it does not know their keys yet.",
+                file=sys.stderr,
+            )
+    return after
+
+
+def learn(
+    given: Sequence[str],
+    before: contexts.Learned,
+    host: Destination,
+    info: control_pb2.SwarmInfoResponse,
+    nodes: Sequence[Node],
+) -> contexts.Learned:
+    """Returns a URL for each of the manager `nodes`: the user's own if there is one, else one like `host`."""
+    if before.cluster_id != info.cluster_id:
+        before = contexts.Learned()
+    present = {node.id for node in nodes}
+    managers = {url: node_id for url, node_id in before.managers.items() if node_id in present}
+    managers[host.url] = info.node_id
+    for url in given:
+        if url not in managers and (node := next((n for n in nodes if leads_to(url, n)), None)):
+            managers[url] = node.id
+    named = {node_id for url, node_id in managers.items() if url in given}
+    managers = {url: node_id for url, node_id in managers.items() if url in given or node_id not in named}
+    own = next((node for node in nodes if node.id == info.node_id), None)
+    for node in nodes:
+        if own is not None and node.id not in managers.values() and (url := _url_of(node, host, own)):
+            managers.setdefault(url, node.id)
+    removed = [url for url in given if url not in managers and url in (*before.managers, *before.removed)]
+    return contexts.Learned(info.cluster_id, managers, removed)
+
+
+def leads_to(url: str, node: Node) -> bool:
+    """Whether the URL has the node's name or address, or the host that it was added by."""
+    place, label = Destination(url), _label_of(node)
+    is_named = place.host in (node.status.addr, _address_of(node), node.description.hostname)
+    return is_named or (label is not None and (label.host, label.port) == (place.host, place.port))
+
+
+def _url_of(node: Node, host: Destination, own: Node) -> str:
+    """How a user who reaches the node `own` at `host` would reach `node`; empty if there is no way."""
+    label, own_label = _label_of(node), _label_of(own)
+    # A label may be a name from somebody else's SSH configuration.
+    prefers_address = host.host == _address_of(own) and own_label is not None and own_label.host != host.host
+    place = Destination(host.url)
+    if label is not None and not prefers_address:
+        place.host, place.port = label.host, label.port
+        if own_label is not None and own_label.user == host.user:
+            place.user = label.user
+    else:
+        place.host = _address_of(node)
+        if place.host.startswith("127.") or place.host == "::1":
+            return ""
+    try:
+        return Destination(place.url).url
+    except ValueError:
+        return ""
+
+
+def _label_of(node: Node) -> Destination | None:
+    try:
+        return Destination(node.spec.labels.get(SSH_LABEL, ""))
+    except ValueError:
+        return None
+
+
+def _address_of(node: Node) -> str:
+    return node.manager_status.addr.rpartition(":")[0].strip("[]")

@@ -1,0 +1,46 @@
+"""Lets commands call `swarmlet.stack`, whose functions are coroutines, over the daemon's socket."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from swarmlet.api import pb
+from swarmlet.api.errors import TooOld, from_code
+from swarmlet.client.client import Client
+from swarmlet.client.errors import DaemonError
+
+if TYPE_CHECKING:
+    from swarmlet.stack.state import Cluster
+
+_READS = ("get_", "list_", "preview_")
+
+T = TypeVar("T")
+
+
+def result_of(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine without an event loop: all that it awaits here blocks, so it is never suspended."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a command has no event loop")
+
+
+def cluster_of(client: Client) -> Cluster:
+    async def call(operation: str, /, **fields: Any) -> Any:
+        name = operation.title().replace("_", "")
+        way: Callable[..., Any] = client.read if operation.startswith(_READS) else client.write
+        try:
+            return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
+        except DaemonError as error:
+            # The codes of ttRPC have the names of gRPC's.
+            failure = from_code(cast(Any, error.code), str(error), error.kind)
+            if operation == "preview_losses" and isinstance(failure, TooOld):
+                from swarmlet.manager.preview.older_managers import losses_from_listings
+
+                return await losses_from_listings(call, **fields)
+            raise failure from None
+
+    return call

@@ -1,0 +1,116 @@
+"""The Docker Engine of a host, and root's shell there, through ssh.
+
+Secrets pass through here, so output is read from pipes: `session.run` would keep it in a temporary file.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+import tempfile
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any
+
+from swarmlet.client.errors import CliError
+from swarmlet.client.remote import session
+from swarmlet.provision.host import Host
+
+Json = dict[str, Any]
+
+_DIAL = "timeout 300 docker system dial-stdio"
+_START = "swarmlet:output"
+"""Marks the end of what the user's shell prints when it starts."""
+
+
+class EngineError(CliError):
+    """The engine answered with an error."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(f"Docker answers: {message}")
+        self.status = status
+
+
+class Engine:
+    """All methods raise CliError."""
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+
+    def request(self, method: str, path: str, body: Json | bytes = b"") -> Any:
+        """Sends a request of the Engine API, and returns the JSON of the response, if it has any."""
+        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+        # With HTTP/1.0 the response has no chunks, and ends with the connection.
+        head = f"{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {len(data)}"
+        response = self._run(_DIAL, f"{head}\r\n\r\n".encode() + data, closes_input=False)
+        header, _, content = response.partition(b"\r\n\r\n")
+        try:
+            status = int(header.rpartition(b"HTTP/1.")[2].split()[1])
+            # Of a stream of progress messages, the last one.
+            result = json.loads(content.strip().rpartition(b"\n")[2] or "null")
+        except (ValueError, IndexError):
+            raise CliError(f"the Docker Engine of {self.host} gave no valid response to {path}") from None
+        if status >= HTTPStatus.BAD_REQUEST:
+            raise EngineError((result or {}).get("message", f"status {status}"), status)
+        return result
+
+    def get(self, path: str) -> Any:
+        return self.request("GET", path)
+
+    def delete(self, path: str) -> None:
+        """Removes an object, unless it is gone already."""
+        try:
+            self.request("DELETE", path)
+        except EngineError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+
+    def update(self, kind: str, current: Json, spec: Json) -> None:
+        """Replaces the spec of one of the "nodes" or "services"."""
+        self.request("POST", f"/{kind}/{current['ID']}/update?version={current['Version']['Index']}", spec)
+
+    def shell(self, script: str, stdin: bytes = b"") -> bytes:
+        """Runs a script as root, and returns its output."""
+        command = shlex.join(["sh", "-ec", f"echo {_START}; {script}"])
+        return self._run(command, stdin, closes_input=True).partition(f"{_START}\n".encode())[2]
+
+    def read_file(self, path: str) -> Any:
+        """Returns the JSON in a file; None if there is no such file."""
+        path = shlex.quote(path)
+        return json.loads(self.shell(f"[ ! -e {path} ] || cat {path}") or "null")
+
+    def write_file(self, path: str, content: Json) -> None:
+        """Replaces a file atomically, with JSON that only root can read."""
+        data = json.dumps(content).encode()
+        # A connection that breaks looks like the end of the input.
+        script = f"""umask 077; new={path}.new; trap 'rm -f $new' EXIT
+            cat >$new; [ $(wc -c <$new) = {len(data)} ]; sync $new; mv $new {path}; sync $(dirname {path})"""
+        self.shell(script, data)
+
+    def remove_files(self, *paths: str) -> None:
+        self.shell(shlex.join(["rm", "-f", *paths]))
+
+    def _run(self, command: str, stdin: bytes, *, closes_input: bool) -> bytes:
+        """Runs a command as root on the host, and returns its output.
+
+        The engine cancels a request when its input ends, so that stays open unless `closes_input`.
+        """
+        session.share(self.host.destination)
+        # A new shared connection would keep the pipes open.
+        words = self.host.destination.command("-oControlMaster=no", run=self.host.as_root(command))
+        with tempfile.TemporaryFile() as errors:
+            pipe = subprocess.PIPE
+            with (
+                suppress(BrokenPipeError),
+                subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=errors) as ssh,
+            ):
+                assert ssh.stdin is not None and ssh.stdout is not None
+                ssh.stdin.write(stdin)
+                ssh.stdin.flush()
+                if closes_input:
+                    ssh.stdin.close()
+                output = ssh.stdout.read()
+            if ssh.returncode != 0:
+                raise CliError(session.text_of(errors) or f"exit status {ssh.returncode} on {self.host}")
+        return output

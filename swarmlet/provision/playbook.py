@@ -1,0 +1,119 @@
+"""The steps of `node upgrade` for Ansible's upgrade.yml, which installs and restarts by its own connection.
+
+The playbook packs this package, and runs it on a manager with the Python of the release that is there. So
+this may import only dependencies that every release has.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.client.contexts import default_host
+from swarmlet.client.errors import CliError
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.work import Work
+from swarmlet.provision import upgrade
+from swarmlet.provision.rolling import RollingRestart
+from swarmlet.rules.work import is_begun
+
+_REQUEST_TIMEOUT_SECONDS = 30.0
+_RESTART_SECONDS = 120
+"""How long the node keeps its turn between the steps `begin` and `finish`, when no command runs."""
+_DOWNGRADE_ADVICE = "use a newer release, or set swarmlet_allow_downgrade"
+
+
+def main() -> None:
+    """Runs the step that the first argument names."""
+    try:
+        steps()
+    except CliError as error:
+        sys.exit(str(error))
+
+
+@click.group()
+@click.option("--timeout", type=float, required=True, help="Seconds for each wait")
+@click.pass_context
+def steps(context: click.Context, timeout: float) -> None:
+    """The steps of an upgrade, in the order plan, begin and finish for each node, and clean-up."""
+    context.obj = RollingRestart(GlobalOptions(default_host(), _REQUEST_TIMEOUT_SECONDS), timeout)
+
+
+@steps.command()
+@click.argument("hosts", type=lambda text: json.loads(base64.b64decode(text)))
+@click.pass_obj
+def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
+    """Prints the names of the hosts that are due, in order, as JSON. Changes nothing.
+
+    HOSTS is JSON in base64, which Ansible's templates and the shell leave alone. Each host has its `name`,
+    its `node`'s id, the new `version`, `is_current` and `may_downgrade`.
+    """
+    nodes = {node.id: node for node in restart.client.find(pb.Node)}
+    if strangers := [host["name"] for host in hosts if host["node"] not in nodes]:
+        raise CliError(f"not in this swarm, or locked: {', '.join(strangers)}. Leave them out with --limit")
+    due = {host["node"]: host for host in hosts if not host["is_current"] or is_begun(nodes[host["node"]])}
+    guarded = [
+        (nodes[node_id], host["version"]) for node_id, host in due.items() if not host["may_downgrade"]
+    ]
+    upgrade.refuse_downgrade(guarded, _DOWNGRADE_ADVICE)
+    click.echo(json.dumps([due[node.id]["name"] for node in restart.in_order(due)]))
+
+
+@steps.command()
+@click.argument("node_id")
+@click.option("--drain", type=bool, required=True)
+@click.pass_obj
+def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
+    """Returns when the node's daemon may be restarted."""
+    node = restart.client.get(pb.Node, node_id)
+    upgrade.lengthen_heartbeat(restart.client)
+    with _work_on(restart, node) as work:
+        work.begin([node_id])
+        restart.begin(node, _Progress())
+        if drain:
+            restart.drain(node, _Progress())
+        restart.confirm(node, _Progress())
+        work.hand_on(_RESTART_SECONDS)
+
+
+@steps.command()
+@click.argument("node_id")
+@click.argument("version")
+@click.pass_obj
+def finish(restart: RollingRestart, node_id: str, version: str) -> None:
+    """Returns when the node and the services are back."""
+    with _work_on(restart, restart.client.get(pb.Node, node_id)) as work:
+        work.begin([node_id], is_quiet=True)
+        restart.finish(node_id, _Progress(), version)
+
+
+@steps.command("clean-up")
+@click.pass_obj
+def clean_up(restart: RollingRestart) -> None:
+    """Restores the swarm's settings, also after a failure."""
+    upgrade.restore_heartbeat(restart.client)
+
+
+def _work_on(restart: RollingRestart, node: pb.Node) -> Work:
+    name = node.description.hostname or node.id
+    return restart.open_work("upgrade", [name], words=("node", "upgrade", name))
+
+
+class _Progress:
+    """Ansible adds the host's name."""
+
+    def say(self, text: str) -> None:
+        click.echo(text)
+
+    @contextmanager
+    def step(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except CliError as error:
+            raise CliError(f'failed at the step "{what}": {error}') from None

@@ -1,0 +1,151 @@
+"""Reboots the hosts of nodes through ssh, one at a time.
+
+Nodes are not drained: a daemon moves its tasks away when its host shuts down, and so a node and its pinned
+services come back also if this command is interrupted. Only a disruption budget may need a drain.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, fail_with
+from swarmlet.client.losses import losses_of_drain, refuse_data_loss
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.remote.session import SshFailed
+from swarmlet.client.requests import warn
+from swarmlet.provision.destinations import HostFinder
+from swarmlet.provision.enroll import why_not_ready
+from swarmlet.provision.host import Host
+from swarmlet.provision.rolling import RollingRestart, how_to_skip, unlock_notices
+from swarmlet.provision.upgrade import announces_restarts
+from swarmlet.rules.losses import describe_loss, loses_data
+from swarmlet.rules.work import REBOOT_LABEL, RESUME_SECONDS, is_begun
+
+
+def reboot_nodes(
+    options: GlobalOptions, names: Sequence[str], *, force: bool, timeout_seconds: float
+) -> None:
+    """Reboots nodes one at a time.
+
+    `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
+    """
+    restart = RollingRestart(options, timeout_seconds)
+    work = restart.open_work("reboot", names)
+    client = restart.client
+    hosts = _find_hosts(restart, options, names)
+    nodes = {node.id: node for node in client.find(pb.Node)}
+    earlier = next(
+        (each for each in work.left if time.time() - each.expires_at.seconds < RESUME_SECONDS), None
+    )
+    due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id], earlier)}
+    _refuse_old_versions(nodes, due)
+    losses = _check_data(client, (nodes[node_id] for node_id in due), force=force)
+    for node_id, host in hosts.items():
+        if node_id not in due:
+            host.say("was rebooted by the run that was interrupted")
+    waiting = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_WAIT]
+    waiting += dict.fromkeys(
+        describe_loss(each) for each in losses if each.kind == pb.LOSS_KIND_FEWER_REPLICAS
+    )
+    warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
+    for line in [*waiting, *_manager_notices(client, nodes, due)]:
+        click.echo(line, err=True)
+    with work:
+        work.begin(due)
+        for node in restart.in_order(due):
+            host = hosts[node.id]
+            restart.begin(node, host)
+            restart.wait_for_budgets(node, host)
+            _reboot(restart, node, host)
+            restart.finish(node.id, host)
+            click.echo(f"{node.description.hostname} was rebooted.")
+        for node_id in hosts:
+            restart.label(node_id, REBOOT_LABEL, None)
+
+
+def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence[str]) -> dict[str, Host]:
+    """Returns the checked hosts, after waiting for one that an interrupted run is rebooting."""
+
+    def away() -> list[pb.Node]:
+        nodes = restart.client.find(pb.Node)
+        return [node for node in nodes if _old_boot(node) and is_begun(node) and why_not_ready(node)]
+
+    def why_not_back() -> str:
+        return ", ".join(map(why_not_ready, away()))
+
+    while True:
+        if reason := why_not_back():
+            click.echo(f"Waiting for the reboot that an earlier run began: {reason}", err=True)
+            try:
+                restart.wait_until(why_not_back)
+            except CliError as error:
+                raise CliError("\n".join([str(error), *map(how_to_skip, away())])) from None
+        try:
+            return HostFinder(restart.client, options, "node reboot").find(names, lambda _: True)
+        except CliError:
+            # Its shutdown may have begun only now.
+            if not why_not_back():
+                raise
+
+
+def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
+    """Reboots the host, and waits until it is back. Raises StepFailed."""
+    with host.step("reboot"):
+        boot = _old_boot(node)
+        if not boot:
+            boot = host.boot_id()
+            restart.label(node.id, REBOOT_LABEL, f"{time.time():.0f} {boot}")
+        restart.confirm(node, host)
+        # The shutdown may close the connection before the answer.
+        with contextlib.suppress(SshFailed):
+            host.reboot(boot)
+    host.say("finishing the reboot that was interrupted" if _old_boot(node) else "rebooting")
+    with host.step("wait until the host is back"):
+        restart.wait_until(lambda: "it has not shut down" if host.boot_id() == boot else "")
+
+
+def _old_boot(node: pb.Node) -> str:
+    """Returns the boot that an unfinished run has set out to end, if any."""
+    since, _, boot = node.spec.labels.get(REBOOT_LABEL, "").partition(" ")
+    return boot if since.isdecimal() and time.time() - int(since) < RESUME_SECONDS else ""
+
+
+def _is_done(node: pb.Node, earlier: pb.Work | None) -> bool:
+    """Whether an unfinished run has rebooted the node. Its last step removes the labels that tell that."""
+    is_left_out = earlier is not None and node.id not in earlier.spec.node_ids
+    return (is_left_out or bool(_old_boot(node))) and not is_begun(node)
+
+
+def _refuse_old_versions(nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> None:
+    """Raises CliError for version 0.1, to which a reboot is a crash."""
+    fail_with(
+        [
+            f'{node.description.hostname} has version 0.1: first run "swarmlet node upgrade"'
+            for node in nodes.values()
+            if (node.id in due or node.manager_status.leader) and not announces_restarts(node)
+        ]
+    )
+
+
+def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> list[pb.Loss]:
+    """Returns what the services on these nodes lose. Raises CliError if that is data, unless forced."""
+    losses = [loss for node in nodes for loss in losses_of_drain(client, node)]
+    if not force:
+        refuse_data_loss(losses, "--force")
+    return losses
+
+
+def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> Iterator[str]:
+    managers = [node.id for node in nodes.values() if node.HasField("manager_status")]
+    rebooted = [node_id for node_id in managers if node_id in due]
+    if rebooted and len(managers) < 3:
+        yield "With fewer than three managers, nothing can be changed while one of them is away."
+    yield from unlock_notices(client, due)
+    if client.remote is None and client.get(pb.Node, "self").id in due:
+        yield "This command ends when this host reboots: run it again afterwards."

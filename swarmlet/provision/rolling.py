@@ -1,0 +1,313 @@
+"""Restarts nodes one at a time: the order and the safeguards of `node upgrade`, `node reboot` and Ansible.
+
+The run's record has the nodes that are left, and the turn, which one command has at a time. What a turn must
+undo is in labels of its node: they change in the same write as the node, and a swarm that is being upgraded
+may keep no records yet. So an interrupted run can be repeated, also from another computer.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from swarmlet.api import pb
+from swarmlet.api.enum_names import by_word, word_of
+from swarmlet.api.taskstate import is_occupying, is_running
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, NotFound
+from swarmlet.client.losses import losses_of_drain
+from swarmlet.client.options import GlobalOptions
+from swarmlet.client.stalled import not_running
+from swarmlet.client.work import Work, is_overtaken
+from swarmlet.provision.enroll import why_not_ready
+from swarmlet.provision.host import Host
+from swarmlet.provision.waiting import wait_until
+from swarmlet.rules.budget import budget_group, describe_wait
+from swarmlet.rules.routes.router import is_router
+from swarmlet.rules.work import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
+
+_ELECTION_TIMEOUT_SECONDS = 90.0
+
+
+class Progress(Protocol):
+    """Where the steps of one node are reported. A `Host` is one."""
+
+    def say(self, text: str) -> None: ...
+
+    def step(self, what: str) -> AbstractContextManager[None]: ...
+
+
+class RollingRestart:
+    """Within the block of `open_work`, the caller calls `begin`, `confirm` and `finish` for each node.
+
+    It restarts the node after `confirm`.
+    """
+
+    _work: Work
+
+    def __init__(self, options: GlobalOptions, timeout_seconds: float) -> None:
+        """The timeout is for each wait. Raises CliError."""
+        # A swarm without a leader is reported in the usual time.
+        options.connect().get(pb.Cluster)
+        # Managers restart, and the connection goes to one of them.
+        seconds = max(options.timeout_seconds, _ELECTION_TIMEOUT_SECONDS)
+        self.client = options._replace(timeout_seconds=seconds, is_patient=True).connect()
+        self._timeout_seconds = timeout_seconds
+
+    def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> Work:
+        """Returns the run's work, which the caller begins with the nodes that are due."""
+        listed = ", ".join(sorted(names))
+        self._work = Work(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
+        self.client = self._work.client
+        return self._work
+
+    def in_order(self, node_ids: Iterable[str]) -> Iterator[pb.Node]:
+        """Yields a node that was interrupted, then workers, managers, and whichever is the leader by then."""
+        left = set(node_ids)
+        while nodes := [node for node in self.client.find(pb.Node) if node.id in left]:
+            node = min(nodes, key=_rank)
+            left.remove(node.id)
+            yield node
+
+    def begin(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until the node may restart, and records that its turn has begun. Raises CliError."""
+        with progress.step("wait for the other managers"):
+            self._wait_for_turn(node, progress)
+            lacking = {each.id: each.name for each in not_running(self.client)}
+            if BEGUN_LABEL not in self.client.get(pb.Node, node.id).spec.labels:
+                if lacking:
+                    progress.say(f"not waiting for services that lack tasks already: {_listed(lacking)}")
+                self.label(node.id, BEGUN_LABEL, ",".join(lacking))
+
+    def confirm(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until it is still, or again, the node's turn: the command may have slept since `begin`."""
+        with progress.step("wait for the other managers"):
+            self._wait_for_turn(node, progress)
+
+    def drain(self, node: pb.Node, progress: Progress) -> None:
+        """Moves the node's tasks away, unless that interrupts a service or loses data. Raises CliError."""
+        if names := self._only_on(node):
+            progress.say(f"not draining, as no other node runs {', '.join(names)}")
+        elif names := self._with_data_on(node):
+            progress.say(f"not draining, as it has data of {', '.join(names)}")
+        elif self._has_others(node):
+            progress.say("draining")
+            with progress.step("drain the node"):
+                self._empty(node, progress)
+
+    def wait_for_budgets(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until the budgets let the node's replicas stop, before its host goes down. Raises CliError.
+
+        A shutdown does not wait long enough for several replicas of one budget to leave in turn, so such a
+        node is drained first.
+        """
+        report = reporter(progress.say)
+
+        def why_not() -> str:
+            losses = losses_of_drain(self.client, node)
+            waits = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_BUDGET]
+            report(waits)
+            return "\n".join([*waits, "It is still so"]) if waits else ""
+
+        with progress.step("wait for --max-unavailable"):
+            self.wait_until(why_not)
+            if self._exceeds_a_budget(node):
+                progress.say("draining, as it has more replicas than may be missing at once")
+                self._empty(node, progress)
+
+    def finish(self, node_id: str, progress: Progress, version: str = "") -> None:
+        """Waits for the node, with this version if one is given, and for the services. Raises CliError."""
+
+        def why_not_back() -> str:
+            found = self.client.get(pb.Node, node_id)
+            is_new = version in ("", found.description.swarmlet_version)
+            return why_not_ready(found) or ("" if is_new else "it does not report the new version")
+
+        def why_not_running() -> str:
+            lacking = {each.id: each.name for each in not_running(self.client) if each.id not in excused}
+            return f"tasks of {_listed(lacking)} are not running" if lacking else ""
+
+        with progress.step("wait until the node is back"):
+            self.wait_until(why_not_back)
+            labels = self.client.get(pb.Node, node_id).spec.labels
+            if DRAINED_LABEL in labels:
+                self.client.update(pb.Node, node_id, _restore_availability)
+        excused = labels.get(BEGUN_LABEL, "").split(",")
+        with progress.step("wait for the services"):
+            try:
+                self.wait_until(why_not_running)
+            except CliError:
+                # Else a service that stays broken would stop every later run too.
+                self.label(node_id, BEGUN_LABEL, None)
+                raise
+            self.label(node_id, BEGUN_LABEL, None)
+            self._work.update(turn="", restarted_node_id=node_id)
+
+    def label(self, node_id: str, key: str, value: str | None) -> None:
+        """Sets a label of the node; None removes it. Raises CliError."""
+
+        def edit(node: pb.Node) -> None:
+            if value is None:
+                node.spec.labels.pop(key, None)
+            else:
+                node.spec.labels[key] = value
+
+        self.client.update(pb.Node, node_id, edit)
+
+    def wait_until(self, why_not: Callable[[], str]) -> None:
+        """Waits until `why_not` returns nothing. Raises CliError with its last text or error.
+
+        Errors do not end the wait: the manager that is asked may be the one that restarts.
+        """
+
+        def attempt() -> str:
+            try:
+                return why_not()
+            except NotFound:
+                raise
+            except CliError as error:
+                if is_overtaken(error):
+                    raise
+                return f"{error}\nIt is still so"
+
+        wait_until(attempt, self._timeout_seconds)
+
+    def _wait_for_turn(self, node: pb.Node, progress: Progress) -> None:
+        report = reporter(progress.say)
+
+        def why_not() -> str:
+            if reason := self._why_not_restart(node):
+                return reason
+            if obstacle := self._work.update(turn=node.id):
+                report([obstacle])
+                return obstacle
+            # Only now can no other command change the answer.
+            if reason := self._why_not_restart(node):
+                self._work.update(turn="")
+            return reason
+
+        self.wait_until(why_not)
+
+    def _empty(self, node: pb.Node, progress: Progress) -> None:
+        self.client.update(pb.Node, node.id, _drain)
+        report = reporter(progress.say)
+        self.wait_until(lambda: why_not_empty(self.client, node.id, report))
+
+    def _exceeds_a_budget(self, node: pb.Node) -> bool:
+        """Whether the node runs more replicas of a service or group than its budget lets stop at once."""
+        tasks = self.client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
+        specs = {each.id: each.spec for each in self.client.find(pb.Service)}
+        running = (specs.get(task.service_id) for task in tasks if is_running(task) and not task.one_off)
+        limited = [spec for spec in running if spec is not None and spec.HasField("disruption_budget")]
+        counts = Counter(budget_group(spec) or spec.name for spec in limited)
+        return any(
+            counts[budget_group(spec) or spec.name] > spec.disruption_budget.max_unavailable
+            for spec in limited
+        )
+
+    def _with_data_on(self, node: pb.Node) -> list[str]:
+        losses = losses_of_drain(self.client, node)
+        return sorted({loss.service for loss in losses if loss.kind != pb.LOSS_KIND_BUDGET})
+
+    def _why_not_restart(self, node: pb.Node) -> str:
+        """Returns why the node may not restart now; empty if it may.
+
+        Nodes whose turn has begun must be ready again, and for a manager all other managers.
+        """
+        is_manager = node.HasField("manager_status")
+        reasons = []
+        for other in self.client.find(pb.Node):
+            if other.id == node.id or not (reason := why_not_ready(other)):
+                continue
+            if is_manager and other.HasField("manager_status"):
+                reasons.append(reason)
+            elif is_begun(other):
+                reasons.append(f"{reason} since its turn to restart. {how_to_skip(other)}\nIt is still so")
+        return ", ".join(reasons)
+
+    def _only_on(self, node: pb.Node) -> list[str]:
+        """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
+        running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
+        elsewhere = {task.service_id for task in running if task.node_id != node.id}
+        return sorted({task.service_name for task in running if task.service_id not in elsewhere})
+
+    def _has_others(self, node: pb.Node) -> bool:
+        """Whether its tasks could go anywhere; if not, draining would only stop them."""
+        return any(
+            each.id != node.id
+            and each.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+            and each.status.state == pb.NODE_STATE_READY
+            for each in self.client.find(pb.Node)
+        )
+
+
+def how_to_skip(node: pb.Node) -> str:
+    """Says how to go on without a node that has not come back from its turn."""
+    labels = (label for label in (REBOOT_LABEL, BEGUN_LABEL, DRAINED_LABEL) if label in node.spec.labels)
+    flags = "".join(f" --label-rm {label}" for label in labels)
+    if before := node.spec.labels.get(DRAINED_LABEL):
+        flags += f" --availability {before}"
+    return f"To go on without it: swarmlet node update{flags} {node.description.hostname or node.id}"
+
+
+def unlock_notices(client: Client, hosts: Mapping[str, Host]) -> list[str]:
+    """Returns a line for each manager that autolock will lock. `hosts` are by node id."""
+    if not client.get(pb.Cluster).spec.encryption_config.auto_lock_managers:
+        return []
+    managers = {node.id for node in client.find(pb.Node) if node.HasField("manager_status")}
+    return [
+        f'{host} comes back locked: then run "swarmlet -H {host.destination.url} swarm unlock".'
+        for node_id, host in hosts.items()
+        if node_id in managers
+    ]
+
+
+def why_not_empty(client: Client, node_id: str, report: Callable[[list[str]], None]) -> str:
+    """Returns why the node is not drained yet; empty if all of its tasks but the router have ended.
+
+    `report` gets what their budgets wait for.
+    """
+    tasks = client.find(pb.Task, pb.Filter(key="node", values=[node_id]))
+    left = [task for task in tasks if is_occupying(task) and not is_router(task)]
+    if not left:
+        return ""
+    kept = {task.service_id for task in left if is_running(task)}
+    services = [each for each in client.find(pb.Service) if each.id in kept] if kept else []
+    waits = [describe_wait(each.budget_wait) for each in services if each.HasField("budget_wait")]
+    report(waits)
+    return "\n".join([*waits, f"{len(left)} of its tasks have not ended"])
+
+
+def reporter(say: Callable[[str], None]) -> Callable[[list[str]], None]:
+    """Returns a function that says each reason of a wait once."""
+    said: set[str] = set()
+
+    def report(waits: list[str]) -> None:
+        for text in waits:
+            if text not in said:
+                said.add(text)
+                say(f"waiting: {text}")
+
+    return report
+
+
+def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:
+    is_manager = node.spec.role == pb.NODE_ROLE_MANAGER
+    return not is_begun(node), is_manager, node.manager_status.leader, node.description.hostname
+
+
+def _listed(names: dict[str, str]) -> str:
+    return ", ".join(sorted(names.values()))
+
+
+def _drain(node: pb.Node) -> None:
+    if DRAINED_LABEL not in node.spec.labels:
+        node.spec.labels[DRAINED_LABEL] = word_of(pb.NodeAvailability, node.spec.availability)
+    node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+
+
+def _restore_availability(node: pb.Node) -> None:
+    before = node.spec.labels.pop(DRAINED_LABEL, "")
+    node.spec.availability = by_word(pb.NodeAvailability).get(before, node.spec.availability)

@@ -1,0 +1,125 @@
+"""Upgrades nodes to this version through ssh, one at a time. `playbook` calls the same safeguards."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import click
+
+from swarmlet import version
+from swarmlet.api import pb
+from swarmlet.client.client import Client
+from swarmlet.client.errors import CliError, fail_with, failures_of
+from swarmlet.client.options import GlobalOptions
+from swarmlet.provision.destinations import HostFinder
+from swarmlet.provision.host import Host
+from swarmlet.provision.reinstall import reinstall_broken
+from swarmlet.provision.rolling import RollingRestart, unlock_notices
+from swarmlet.rules.work import is_begun
+
+_HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
+"""On the swarm while its heartbeat period is lengthened: the nanoseconds that it had."""
+_LONG_HEARTBEAT_NS = 10_000_000_000
+
+
+class Settings(NamedTuple):
+    drain: bool
+    force: bool
+    timeout_seconds: float
+    """For each wait."""
+
+
+def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settings) -> None:
+    """Upgrades nodes one at a time.
+
+    `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
+    """
+    new = version.current()
+
+    def is_downgrade(installed: str) -> bool:
+        return not settings.force and _order(installed) > _order(new)
+
+    has_reinstalled = reinstall_broken(options, names, is_downgrade, settings.timeout_seconds)
+    restart = RollingRestart(options, settings.timeout_seconds)
+    work = restart.open_work("upgrade", names)
+    client = restart.client
+    hosts = HostFinder(client, options, "node upgrade").find(
+        names, lambda node: node.description.swarmlet_version != new or is_begun(node)
+    )
+    if not settings.force:
+        advice = "upgrade this computer, or use --force"
+        refuse_downgrade(((client.get(pb.Node, node_id), new) for node_id in hosts), advice)
+    fail_with(failures_of(Host.check_python, hosts.values()))
+    # Before anything is disturbed, as this is what fails most often.
+    for host in hosts.values():
+        host.copy_release()
+    for line in unlock_notices(client, hosts):
+        click.echo(line, err=True)
+    with work:
+        work.begin(hosts)
+        try:
+            for node in restart.in_order(hosts):
+                host = hosts[node.id]
+                lengthen_heartbeat(client)
+                restart.begin(node, host)
+                if settings.drain:
+                    restart.drain(node, host)
+                restart.confirm(node, host)
+                host.activate()
+                restart.finish(node.id, host, new)
+                click.echo(f"{node.description.hostname} runs Swarmlet {new}.")
+        finally:
+            restore_heartbeat(client)
+    if not hosts and not has_reinstalled:
+        click.echo(f"Nothing to upgrade: the nodes have version {new}.")
+
+
+def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], advice: str) -> None:
+    """Raises CliError if a node has a newer version than the one that it is to get."""
+    fail_with(
+        [
+            f"{node.description.hostname} has the newer version {running}, and would get {new}: {advice}"
+            for node, new in upgrades
+            if _order(running := node.description.swarmlet_version) > _order(new)
+        ]
+    )
+
+
+def announces_restarts(node: pb.Node) -> bool:
+    """Whether its version tells the leader before it stops, and as a leader honours that: 0.2 and newer."""
+    return _order(node.description.swarmlet_version) >= (0, 2)
+
+
+def lengthen_heartbeat(client: Client) -> None:
+    """Keeps nodes from going Down while they restart, if any has version 0.1. Raises CliError."""
+
+    def lengthen(cluster: pb.Cluster) -> None:
+        cluster.spec.labels[_HEARTBEAT_LABEL] = str(cluster.spec.dispatcher.heartbeat_period_ns)
+        cluster.spec.dispatcher.heartbeat_period_ns = _LONG_HEARTBEAT_NS
+
+    is_short = client.get(pb.Cluster).spec.dispatcher.heartbeat_period_ns < _LONG_HEARTBEAT_NS
+    if is_short and not all(map(announces_restarts, client.find(pb.Node))):
+        client.update(pb.Cluster, None, lengthen)
+
+
+def restore_heartbeat(client: Client) -> None:
+    """Undoes `lengthen_heartbeat`, also that of an earlier run. Only warns if it cannot."""
+
+    def restore(cluster: pb.Cluster) -> None:
+        before, dispatcher = cluster.spec.labels.pop(_HEARTBEAT_LABEL, ""), cluster.spec.dispatcher
+        if before.isdecimal() and dispatcher.heartbeat_period_ns == _LONG_HEARTBEAT_NS:
+            dispatcher.heartbeat_period_ns = int(before)
+
+    try:
+        if _HEARTBEAT_LABEL in client.get(pb.Cluster).spec.labels:
+            client.update(pb.Cluster, None, restore)
+    except CliError:
+        click.echo("WARNING: if this run lengthened the heartbeat period, the next one restores it", err=True)
+
+
+def _order(text: str) -> tuple[int, ...]:
+    """Returns the release's numbers, then the commit's. Nodes that report no version have 0.1."""
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)(?:\+(\d+)\.)?", text)
+    return tuple(int(number or 0) for number in found.groups()) if found else (0, 1, 0, 0)

@@ -1,0 +1,51 @@
+"""Commands that wait for a whole swarm judge a service as a deployment does."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.client.stalled import not_running
+from swarmlet.provision import remove
+from tests.builders import a_node, a_service, a_task
+
+DONE, FAILED = pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED
+
+
+def an_ended_task(service, slot, state, at):
+    task = a_task(service, slot, state, desired=pb.TASK_STATE_SHUTDOWN)
+    task.created_at.FromSeconds(at)
+    return task
+
+
+@pytest.mark.parametrize(
+    ("ends", "is_missed"),
+    [
+        ([(1, DONE)], False),
+        ([(1, FAILED), (1, DONE)], False),
+        ([(1, DONE), (1, FAILED)], True),
+        ([(1, DONE), (2, FAILED)], True),
+    ],
+)
+def test_a_service_that_runs_once_is_missed_unless_each_slot_has_ended_well(ends, is_missed):
+    service = a_service("migrate")
+    service.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
+    service.service_status.desired_tasks = len(dict(ends))
+    tasks = [an_ended_task(service, slot, state, at) for at, (slot, state) in enumerate(ends)]
+    client = Mock(find=lambda kind, **_: tasks if kind is pb.Task else [service])
+
+    assert bool(not_running(client)) == is_missed
+
+
+def test_a_drain_does_not_wait_for_the_next_run_of_a_nightly_command(monkeypatch):
+    service = a_service("dump")
+    service.spec.task_template.restart_policy.delay_ns = 86_400 * 10**9
+    next_run = a_task(service, 1, pb.TASK_STATE_READY, desired=pb.TASK_STATE_READY)
+    client = Mock(find=lambda *_: [an_ended_task(service, 1, DONE, 0), next_run])
+    reasons = []
+    monkeypatch.setattr(remove, "why_not_empty", lambda *_: "")
+    monkeypatch.setattr(remove, "wait_until", lambda why_not, _: reasons.append(why_not()))
+
+    remove._drain(client, a_node(), Mock(force=True))
+
+    assert reasons == ["", ""]

@@ -1,0 +1,1 @@
+from tests.unit.cli.conftest import cluster, objects, servers  # noqa: F401

@@ -1,0 +1,14 @@
+import pytest
+
+from tests.unit.cli.conftest import cluster  # noqa: F401
+from tests.unit.provision.swarm import Hosts, nodes
+
+
+@pytest.fixture
+def objects():
+    return list(nodes())
+
+
+@pytest.fixture
+def hosts(cluster, monkeypatch):  # noqa: F811
+    return Hosts(cluster, monkeypatch)

@@ -1,0 +1,206 @@
+"""`node upgrade`, and the same safeguards in the program that Ansible's playbook runs."""
+
+import base64
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from swarmlet import version
+from swarmlet.api import pb
+from swarmlet.client.client import Client
+from swarmlet.client.remote.ssh import Destination
+from swarmlet.provision import playbook
+from swarmlet.provision.destinations import HostFinder
+from swarmlet.provision.enroll import SSH_LABEL
+from tests.released.sources import ROOT
+from tests.unit.provision.swarm import IN_ORDER, NAMES, nodes
+
+UPGRADE = ("node", "upgrade", "--wait-timeout", "1ms")
+SECOND_NS = 1_000_000_000
+
+
+@pytest.fixture
+def objects():
+    return list(nodes("0.2.0+1358.g927326a"))
+
+
+@pytest.fixture
+def step(cluster, monkeypatch):
+    """Runs a step as the playbook does; returns its output, or its error."""
+    monkeypatch.setattr(playbook, "default_host", lambda: str(cluster.socket))
+
+    def run(*words):
+        result = CliRunner().invoke(playbook.steps, ["--timeout", "0", *words])
+        return str(result.exception or result.stdout).strip()
+
+    return run
+
+
+def plan_of(**changes):
+    host = {"version": "0.3.0", "is_current": False, "may_downgrade": False, **changes}
+    hosts = [{"name": name, "node": name, **host} for name in NAMES]
+    return "plan", base64.b64encode(json.dumps(hosts).encode()).decode()
+
+
+def heartbeat_seconds(cluster):
+    return cluster.view.cluster().spec.dispatcher.heartbeat_period_ns / SECOND_NS
+
+
+def test_each_node_is_drained_for_its_turn_and_ends_as_it_was(cluster, hosts):
+    cluster.run("node", "update", "--availability", "pause", "two")
+    before, seen = {node.id: node.spec for node in cluster.view.nodes}, set()
+    hosts.after_restart = lambda name: seen.add(cluster.view.nodes.get(name).spec.availability)
+
+    result = cluster.run(*UPGRADE)
+
+    assert hosts.restarted == IN_ORDER and seen == {pb.NODE_AVAILABILITY_DRAIN}, result.output
+    assert {node.id: node.spec for node in cluster.view.nodes} == before
+    assert "Nothing to upgrade" in cluster.run(*UPGRADE).stdout
+
+
+def test_a_node_that_an_earlier_release_left_drained_is_finished_first(cluster, hosts):
+    cluster.run("node", "update", "--availability", "drain", "--label-add", "swarmlet.upgrade=active", "one")
+
+    cluster.run(*UPGRADE)
+
+    assert hosts.restarted[0] == "one" and hosts.labels() == set()
+    assert cluster.view.nodes.get("one").spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+
+
+def test_an_undrained_node_that_stays_away_also_stops_the_next_run(cluster, hosts):
+    hosts.after_restart = lambda name: hosts.set_state(name, pb.NODE_STATE_DOWN)
+
+    results = [cluster.run(*UPGRADE, "--no-drain") for _ in range(2)]
+
+    assert [each.exit_code for each in results] == [1, 1] and set(hosts.restarted) == {"worker"}
+
+
+def test_a_node_that_stays_away_stops_runs_for_other_nodes_until_the_advice_is_followed(cluster, hosts):
+    hosts.after_restart = lambda name: name == "worker" and hosts.set_state(name, pb.NODE_STATE_DOWN)
+    cluster.run(*UPGRADE, "worker")
+
+    refusal = cluster.run(*UPGRADE, "two").stderr
+    assert hosts.restarted == ["worker"]
+    cluster.run(*refusal.split("without it: swarmlet ")[1].splitlines()[0].split())
+
+    assert cluster.run(*UPGRADE, "two").exit_code == 0 and hosts.labels() == set()
+    assert cluster.view.nodes.get("worker").spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+
+
+def test_the_playbook_keeps_its_turn_between_its_steps(cluster, hosts, step):
+    step("begin", "two", "--drain=False")
+
+    assert "it is the turn of two" in cluster.run(*UPGRADE, "three").stderr and hosts.restarted == []
+    step("finish", "two", "")
+    assert cluster.run(*UPGRADE, "three").exit_code == 0
+
+
+def test_both_ways_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step):
+    hosts.set_version("two", "0.10.0")
+
+    assert "two has the newer version 0.10.0" in cluster.run(*UPGRADE).stderr and hosts.restarted == []
+    assert "two has the newer version 0.10.0" in step(*plan_of())
+    assert json.loads(step(*plan_of(may_downgrade=True))) == IN_ORDER
+    assert cluster.run(*UPGRADE, "--force").exit_code == 0
+
+
+def test_both_ways_restart_no_manager_while_another_is_down(cluster, hosts, step):
+    hosts.set_state("three", pb.NODE_STATE_DOWN)
+
+    assert "three is not Ready" in cluster.run(*UPGRADE, "two").stderr and hosts.restarted == []
+    assert "three is not Ready" in step("begin", "two", "--drain=True")
+    assert hosts.labels() == set()
+
+
+def test_both_ways_lengthen_the_heartbeat_for_0_1_and_restore_it(cluster, hosts, step):
+    cluster.run("swarm", "update", "--dispatcher-heartbeat", "2s")
+    hosts.set_version("one", "0.1.0")
+    seen = []
+    hosts.after_restart = lambda _: seen.append(heartbeat_seconds(cluster))
+
+    cluster.run(*UPGRADE, "worker")
+    seen.append(heartbeat_seconds(cluster))
+    for words in (("begin", "two", "--drain=False"), ("finish", "two", ""), ("clean-up",)):
+        assert step(*words) == ""
+        seen.append(heartbeat_seconds(cluster))
+
+    assert seen == [10, 2, 10, 10, 2] and hosts.labels() == set()
+
+
+def test_the_playbook_takes_up_an_interrupted_node_that_has_the_release(hosts, step):
+    assert step(*plan_of(is_current=True)) == "[]"
+
+    step("begin", "two", "--drain=False")
+
+    assert step(*plan_of(is_current=True)) == '["two"]'
+    assert "does not report the new version" in step("finish", "two", version.current())
+
+
+def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
+    pack = [sys.executable, ROOT / "ansible/roles/swarmlet/files/pack_steps.py"]
+    program = subprocess.check_output(pack, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True)
+    script = (
+        "import sys; sys.path.insert(0, sys.argv[1]); before = set(sys.modules);"
+        "import swarmlet.provision.playbook as found, swarmlet.client.client; print(found.__file__);"
+        "print(*{name.partition('.')[0] for name in set(sys.modules) - before} - sys.stdlib_module_names)"
+    )
+
+    path, names = subprocess.check_output([sys.executable, "-c", script, program], text=True).splitlines()
+
+    assert path.startswith(program)
+    assert {name for name in names.split() if name[0] != "_"} <= {"click", "google", "swarmlet"}
+
+
+@pytest.mark.parametrize(
+    ("own", "label", "logins"),
+    [
+        ("bob@one", "root@worker:2222", ["bob@worker:2222", "root@worker:2222", "bob@127.0.0.1"]),
+        ("bob@one", "debian@worker", ["debian@worker", "bob@worker", "bob@127.0.0.1"]),
+        ("root@one", "root@worker", ["root@worker"]),
+        ("bob@one", "", ["bob@127.0.0.1"]),
+    ],
+    ids=["colleague", "a host with another user", "whoever added it", "joined by hand"],
+)
+def test_a_node_is_reached_as_the_user_reaches_the_manager(cluster, hosts, monkeypatch, own, label, logins):
+    monkeypatch.setattr(Client, "remote", Destination(own))
+    monkeypatch.setattr(HostFinder, "context_hosts", {"one": own})
+    cluster.run("node", "update", "--label-add", f"{SSH_LABEL}={label}", "worker")
+    hosts.refuses = lambda _: True
+
+    cluster.run(*UPGRADE, "worker")
+    cluster.run(*UPGRADE, "one")
+
+    assert hosts.logins[: len(logins) + 1] == [*logins, own]
+
+
+@pytest.mark.parametrize("named", [(), ("two",), ("root@two",)])
+def test_a_silent_node_whose_python_has_changed_comes_back_first(cluster, hosts, named):
+    hosts.broken["two"] = "0.2.0-0123abcd"
+    hosts.set_state("two", pb.NODE_STATE_DOWN)
+
+    result = cluster.run(*UPGRADE, *named)
+
+    assert f"runs Swarmlet {version.current()} again" in result.stdout, result.output
+    assert hosts.restarted == (["two"] if named else ["two", "worker", "three", "one"])
+
+
+def test_a_node_whose_python_has_changed_is_not_downgraded_without_force(cluster, hosts):
+    hosts.broken["two"] = "99.0.0-0123abcd"
+    hosts.set_state("two", pb.NODE_STATE_DOWN)
+
+    assert "it has the newer version 99.0.0" in cluster.run(*UPGRADE, "two").output
+    assert hosts.restarted == []
+    assert cluster.run(*UPGRADE, "--force", "two").exit_code == 0
+
+
+def test_a_node_that_still_runs_with_its_former_python_gets_advice_that_works(cluster, hosts):
+    hosts.broken["two"] = "0.2.0-0123abcd"
+
+    advice = cluster.run(*UPGRADE).output.split('run "swarmlet ')[1].split('"')[0]
+
+    assert cluster.run(*advice.split()).exit_code == 0
+    assert hosts.restarted == ["two"]
