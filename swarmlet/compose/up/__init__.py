@@ -3,4 +3,7 @@
 `discovery` finds a project's files, name and variables, and `reader` merges the files by Compose's rules.
 `translation` rewrites the result as a stack that behaves the same, and converts that as `stack deploy` does.
 Unlike its parent, this package looks at the project's folder. Nothing here talks to a daemon.
+
+For a mounted path, `owners` and `guesses` say whose it is, `sources` what it becomes, and `contents` which of
+its files are sent. On a node, `runtime.project_files` and `runtime.folder_files` unpack them.
 """

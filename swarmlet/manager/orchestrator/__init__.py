@@ -6,4 +6,7 @@ new revision may spread, `budget` whether a running task may be stopped, `restar
 is followed by another, `dependencies` whether a task waits for another service, `cron` when a job runs.
 Nothing here talks to a node: this package creates tasks and sets their desired states, and the scheduler
 and the agents do the rest.
+
+The tasks of a Down node are replaced by `slot` without being stopped, once `stand_ins` allows it. When the
+node is back, `manager.returning_tasks` reinstates each task or gives it up.
 """
