@@ -11,8 +11,8 @@ from swarmlet.api.taskcause import cause_of
 from swarmlet.api.updatestate import cannot_roll_back
 from swarmlet.cli.commands.stack import deploy
 from swarmlet.cli.commands.swarm import recovery
-from swarmlet.cli.wait.stalled import Stalled
 from swarmlet.cli.wait.urls import expects_certificate
+from swarmlet.client.stalled import Stalled
 from swarmlet.control.event_mapping import events_of
 from swarmlet.manager.certificates import backoff
 from swarmlet.manager.certificates.outside import DnsChallengeRejected, OrderRejected
@@ -21,7 +21,7 @@ from swarmlet.manager.orchestrator import tasks
 from swarmlet.monitoring.problems.detection import health_of, node_problem
 from swarmlet.monitoring.rows import node_row
 from swarmlet.rules import departure
-from swarmlet.rules.convergence.slot_tasks import SlotTasks
+from swarmlet.rules.slot_tasks import SlotTasks
 from swarmlet.store.watch import ObjectChange
 from swarmlet.transport.close_reason import SessionEnded, encode_close_reason, reason_of
 from tests.builders import NOW, a_node, a_service, a_task

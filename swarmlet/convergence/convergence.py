@@ -1,0 +1,580 @@
+"""Decides whether a service has converged or never will, for every command or page that waits.
+
+Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `evaluate`. A service
+has converged when each of its tasks
+
+- has run for the monitoring time (`--update-monitor`, 5 s), which is also how Docker tells a
+  service from a command that fails after a moment, or
+- has exited with 0, and the restart policy, or the job, starts no other task after it;
+
+or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
+failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
+has made no progress for as long as the user's `WaitTimeout` lasts. Waiting also ends where an update is
+held at its canaries, and does not include replicas that had no node before the command.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_global, is_job
+from swarmlet.api.taskstate import is_desired, is_running, is_terminal
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
+from swarmlet.convergence.global_nodes import exclusion_reason, why_none
+from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
+from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.budget import describe_wait
+from swarmlet.rules.dependencies import awaited_service_of
+from swarmlet.rules.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.slot_tasks import (
+    Key,
+    Phase,
+    SlotTasks,
+    age_order,
+    grace_of,
+    group_slots,
+    has_timed_out,
+    slot_of,
+)
+from swarmlet.rules.task_errors import (
+    describe_outcome,
+    format_failures,
+    name_with_node,
+    reason_of,
+    state_of,
+    together,
+)
+from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
+from swarmlet.util.plurals import plural
+
+SETTLING_SECONDS = 1.0
+"""How long the cluster may take to start a change, or to replace a task that ended."""
+REQUEUE_SECONDS = 1.0
+SLOW_SECONDS = 10.0
+
+ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+Nodes = Callable[[], Mapping[str, pb.Node]]
+
+
+class NotConverged(FailedPrecondition):
+    """A service has not reached the requested state. The text names its tasks, with the cause first."""
+
+
+class GaveUp(NotConverged):
+    """A service has made no progress for as long as the user is willing to wait."""
+
+    def __init__(self, name: str, reasons: Mapping[str, Sequence[str]], after: WaitTimeout, *, is_new: bool):
+        self.name, self.reasons, self.after, self.is_new = name, reasons, after, is_new
+        super().__init__(failure_message([self], f"service ps {name}"))
+
+
+@dataclass
+class Slot:
+    """A replica, or a node of a global service, with the state of its current task."""
+
+    name: str
+    """"web.1", or "web on node1"."""
+    task: pb.Task
+    phase: Phase
+    hostname: str = ""
+    """Where a global service's task is."""
+    is_up: bool = False
+    """Whether the task has completed, or runs, is healthy and has not failed before."""
+    is_settled: bool = False
+    trouble: str = ""
+    """Why the task does not run, unless it is only about to start."""
+    running_seconds: float = 0
+    """How long the task has been running; 0 when it does not run."""
+    left_seconds: float = 0
+    """How long a running task must keep running to count as stable."""
+    slow_step: str = ""
+    """Its state and what it waits for, if there is no progress, but no error either."""
+
+    @property
+    def is_done(self) -> bool:
+        return self.phase is Phase.DONE
+
+
+@dataclass
+class ConvergenceStatus:
+    """How far a service has converged."""
+
+    service: pb.Service
+    slots: Mapping[Key, Slot]
+    total: int
+    is_over: bool = False
+    note: str = ""
+    """Why there is nothing to wait for."""
+    stopping: Sequence[pb.Task] = ()
+    """Of a service with 0 replicas: the tasks that have not ended yet."""
+    has_stopped_tasks: bool = False
+    """Whether there have been such tasks."""
+    unpublished: str = ""
+    """Which published ports do not answer yet, although all tasks run."""
+    unplaced: str = ""
+    """The slots that had no node before the command and have none now, with the reason."""
+    gate: str = ""
+    """What holds the update back: a pre_start step at work, or what the user has to decide."""
+    is_before_start: bool = False
+    """Whether no task may get the new revision yet."""
+    troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Reasons, with the names of the tasks that they affect."""
+    requeue_after_seconds: float = REQUEUE_SECONDS
+    """The time after which the result may change without an event."""
+
+    @property
+    def is_global(self) -> bool:
+        return is_global(self.service.spec.mode)
+
+    @property
+    def up(self) -> int:
+        return sum(slot.is_up for slot in self.slots.values())
+
+    @property
+    def all_up(self) -> bool:
+        return not self.is_before_start and self.up == self.total == len(self.slots)
+
+    @property
+    def running_seconds(self) -> float:
+        """How long all tasks have been running: the time of the youngest."""
+        return min((slot.running_seconds for slot in self.slots.values() if not slot.is_done), default=0)
+
+    @property
+    def left_seconds(self) -> float:
+        """How long all tasks must keep running to count as stable."""
+        return max((slot.left_seconds for slot in self.slots.values()), default=0)
+
+
+@dataclass
+class _SlotHistory:
+    """What `evaluate` remembers of a slot until the next call."""
+
+    best: float = -1
+    best_since: float = 0
+    troubled_since: float | None = None
+    forgiven: set[str] = field(default_factory=set)
+    """Tasks that failed before one ran well."""
+
+
+class Convergence:
+    """The known state of one service.
+
+    `change` is the service as the command left it: older states that managers still report do not
+    count, nor does a rollback that comes later. `nodes` returns the nodes, when the service's tasks
+    depend on them. With `must_complete` the service has converged only when its tasks have ended,
+    even if it is not a job.
+    """
+
+    def __init__(
+        self,
+        change: pb.Service,
+        timeout: WaitTimeout,
+        nodes: Nodes,
+        *,
+        is_changed: bool = True,
+        must_complete: bool = False,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.service_id = change.id
+        self._change = change
+        self._timeout = timeout
+        self._nodes = nodes
+        self._is_changed = is_changed
+        self._must_complete = must_complete
+        self._wall_clock = wall_clock
+        self._service: pb.Service | None = None
+        self._tasks: dict[str, pb.Task] = {}
+        self._stopping: Stopping = {}
+        self._known_since: float | None = None
+        self._progress_at = 0.0
+        self._up_since: dict[str, float] = {}
+        self._seen_starting: set[str] = set()
+        self._given_up_since: float | None = None
+        self._awaited = ""
+        self._stalled_since: float | None = None
+        self._courses: dict[Key, _SlotHistory] = {}
+        self._has_rolled = False
+        self._step = ""
+        self._has_stopped_tasks = False
+        self._cause = ""
+        """Why the update was paused or rolled back."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the service, as this command left it, has been seen."""
+        return self._service is not None and self._service.version.index >= self._change.version.index
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the update was paused, or is being rolled back."""
+        return bool(self._cause)
+
+    @property
+    def name(self) -> str:
+        return (self._service or self._change).spec.name or self.service_id
+
+    def take(self, event: pb.WatchEvent) -> None:
+        """Applies an event; ignores those of other services. Raises NotConverged if it was removed."""
+        is_gone = event.kind == pb.CHANGE_KIND_DELETE
+        match event.object.WhichOneof("object"):
+            case "task" if event.object.task.service_id == self.service_id and not event.object.task.one_off:
+                task = event.object.task
+                if is_gone:
+                    self._tasks.pop(task.id, None)
+                else:
+                    self._tasks[task.id] = task
+            case "service" if event.object.service.id == self.service_id:
+                if is_gone:
+                    raise NotConverged(f"service {self.name} was removed")
+                self._service = event.object.service
+
+    def forget(self) -> None:
+        """Forgets the service and its tasks.
+
+        Call it before a new snapshot, which contains every object that still exists.
+        """
+        self._tasks.clear()
+        self._service = None
+
+    def evaluate(self, now_seconds: float) -> ConvergenceStatus:
+        """How far the service has converged. Raises NotConverged if it will not reach the requested state."""
+        service = self._service
+        assert service is not None
+        if self._known_since is None:
+            self._known_since = self._progress_at = now_seconds
+        is_stopped = self._is_stopped_at_gate(service)
+        if not is_stopped:
+            self._check_rollout(service)
+        if is_unseen(service) or (service.gate.stage == pb.ROLLOUT_STAGE_PRE_START and not is_stopped):
+            return self._before_start(service, now_seconds)
+        if schedule_of(service.spec.mode) is not None:
+            # Commands do not wait for scheduled runs.
+            return ConvergenceStatus(service, {}, 0, is_over=service.job_status.HasField("next_run"))
+        if service.HasField("job_status") and not service.job_status.HasField("last_execution"):
+            # It lost its schedule before the first run, and nothing starts one.
+            return ConvergenceStatus(service, {}, 0, is_over=True)
+        # A command that finds the update stopped, such as `scale`, waits for the tasks of both revisions.
+        status = self._compute_status(
+            service, now_seconds, of_all_revisions=is_stopped and not self._has_rolled
+        )
+        status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
+        if is_stopped:
+            status.gate = describe_gate(service)
+        if 0 < status.left_seconds < REQUEUE_SECONDS:
+            status.requeue_after_seconds = status.left_seconds
+        if not status.is_over:
+            self._check_given_up(status, now_seconds)
+            self._check_progress(status, now_seconds)
+        return status
+
+    def lets_dependents_start(self, status: ConvergenceStatus) -> bool:
+        """Whether its tasks are healthy, or complete if it is a job, and not those of a rollback."""
+        return not self.has_failed and (status.is_over or (status.all_up and not status.stopping))
+
+    def _is_stopped_at_gate(self, service: pb.Service) -> bool:
+        """Whether the update waits for a user: at its canaries, or after a failure before this command."""
+        status, before = service.update_status, self._change.update_status
+        has_failed_before = status.state == pb.UPDATE_STATE_PAUSED and status == before
+        is_known_failure = has_failed_before and is_held_back(service) and service.gate.HasField("stable")
+        return status.state == pb.UPDATE_STATE_HELD or is_known_failure
+
+    def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
+        """Evaluates a service whose pre_start steps are running.
+
+        The leader limits the time of each step. Raises NotConverged if the user allows less.
+        """
+        step = service.update_status.message if service.gate.step_task_id else ""
+        if step != self._step:
+            self._step, self._progress_at = step, now
+        if self._timeout.is_for_all and now - self._progress_at >= self._timeout.seconds:
+            reasons = {step or "pre_start has not begun": [f"service {self.name}"]}
+            raise GaveUp(self.name, reasons, self._timeout, is_new=not service.HasField("previous_spec"))
+        return ConvergenceStatus(service, {}, 0, gate=step, is_before_start=True)
+
+    def _check_rollout(self, service: pb.Service) -> None:
+        status = service.update_status
+        self._has_rolled |= status.state in ROLLING and service.gate.stage != pb.ROLLOUT_STAGE_PRE_START
+        is_later = service.spec_version.index > self._change.spec_version.index
+        before = self._change.update_status
+        is_own = before.state in ROLLED_BACK and before.started_at == status.started_at
+        was_rolled_back = status.state in ROLLED_BACK and is_later and not is_own
+        if was_rolled_back or status.state in PAUSED:
+            self._cause = self._cause or self._cause_of(status)
+        if status.state == pb.UPDATE_STATE_PAUSED:
+            raise NotConverged(f"{self._cause}{ending(status)}{remedy_for_pause(service)}")
+        if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
+            raise NotConverged(
+                f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
+                "and fix the service with `swarmlet service update`"
+            )
+        if was_rolled_back and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
+            raise NotConverged(
+                f"{self._cause}{ending(status)}The update was rolled back: service {self.name} is as before"
+            )
+
+    def _cause_of(self, status: pb.UpdateStatus) -> str:
+        """Words what failed, and why: the managers' message, with the service's name in front once.
+
+        Those of the first release say no more than the task's id, so the task's error is shown instead.
+        """
+        if status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: ")):
+            return status.message
+        failed = next((self._tasks[word] for word in status.message.split() if word in self._tasks), None)
+        if failed is None:
+            return f"service {self.name}: {status.message}"
+        return f"{self._name_of(failed)}: {reason_of(failed)}"
+
+    def _compute_status(
+        self, service: pb.Service, now: float, *, of_all_revisions: bool
+    ) -> ConvergenceStatus:
+        mode = service.spec.mode
+        by_key = self._current_slots(service, of_all_revisions=of_all_revisions)
+        note, stopping = "", []
+        match mode.WhichOneof("mode"):
+            case "global" | "global_job":
+                nodes = self._nodes()
+                fit = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
+                if is_job(mode):
+                    fit |= {key for key, slot in by_key.items() if slot.phase is Phase.DONE}
+                by_key = {key: slot for key, slot in by_key.items() if key in fit}
+                total = len(fit)
+                note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
+            case "replicated_job":
+                total = mode.replicated_job.total_completions
+            case _:
+                total = mode.replicated.replicas
+        if not total and not note:
+            note = "it has 0 replicas"
+            stopping = [task for task in self._tasks.values() if self._may_run(task)]
+            self._has_stopped_tasks |= bool(stopping)
+        self._stopping = stopping_tasks(self._tasks.values())
+        slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
+        return ConvergenceStatus(
+            service, slots, total, note=note, stopping=stopping, has_stopped_tasks=self._has_stopped_tasks
+        )
+
+    def _may_run(self, task: pb.Task) -> bool:
+        """Whether the task has not ended, on a node that can report its end."""
+        if task.status.state < pb.TASK_STATE_ASSIGNED or is_terminal(task.status.state):
+            return False
+        node = self._nodes().get(task.node_id)
+        return node is not None and node.status.state != pb.NODE_STATE_DOWN
+
+    def _current_slots(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, SlotTasks]:
+        """The slots that have tasks of the service's spec, with only those."""
+        revision = Revision(service, lambda node_id: self._nodes().get(node_id))
+
+        def is_up_to_date(task: pb.Task) -> bool:
+            if is_job(service.spec.mode):
+                return task.job_iteration == service.job_status.job_iteration
+            return task.spec_version == service.spec_version or not revision.is_outdated(task)
+
+        slots = group_slots(self._tasks.values(), lambda task: not (of_all_revisions or is_up_to_date(task)))
+        own = ([*filter(is_desired, slot.current), *slot.recent] for slot in slots)
+        return {slot_of(tasks[0]): SlotTasks(tasks) for tasks in own if tasks}
+
+    def _slot(self, service: pb.Service, key: Key, state: SlotTasks, now: float) -> Slot:
+        course = self._courses.setdefault(key, _SlotHistory())
+        task = state.task
+        hostname = "" if task.slot else self._hostname(task.node_id)
+        slot = Slot(self._name_of(task), task, state.phase, hostname)
+        # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
+        stopped = [
+            age_order(t)
+            for t in state.tasks
+            if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
+        ]
+        recent = (t for t in state.failures if not stopped or age_order(t) > max(stopped))
+        failed = [t for t in recent if t.id not in course.forgiven]
+        if is_running(task):
+            # A finished rollout has already watched the tasks that it leaves.
+            is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
+            slot.running_seconds = self._running_seconds(task, now)
+            slot.left_seconds = 0 if is_watched else max(0.0, monitor_of(service) - slot.running_seconds)
+        elif not is_terminal(task.status.state):
+            self._seen_starting.add(task.id)
+        is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
+        if is_steady:
+            course.forgiven.update(t.id for t in failed)
+        else:
+            # While a task waits for a dependency, that says more than how the last one ended.
+            last = None if awaited_service_of(task) else max(failed, key=age_order, default=None)
+            slot.trouble = _describe_problem(slot, last)
+            slot.name = name_with_node(slot.name, last, lambda node_id: self._nodes().get(node_id))
+        is_to_end = self._must_complete or is_job(service.spec.mode)
+        slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
+        slot.is_settled = slot.is_up and is_steady
+        if is_steady or not (slot.trouble or self._is_too_slow(task)):
+            course.troubled_since = None
+        elif course.troubled_since is None:
+            course.troubled_since = now
+        if slot.trouble and service.update_status.state not in ROLLING and any(map(has_timed_out, failed)):
+            # Its node has already waited for the port.
+            course.troubled_since = course.best_since
+        has_ended = is_terminal(task.status.state) and not slot.is_done
+        rank = 0 if has_ended else task.status.state + 0.5 * slot.is_settled
+        if rank > course.best:
+            course.best = rank
+            course.best_since = self._progress_at = now
+        if not slot.is_up and now - course.best_since >= SLOW_SECONDS:
+            slot.slow_step = self._step_of(task)
+        return slot
+
+    def _step_of(self, task: pb.Task) -> str:
+        wait = wait_of(task, self._stopping, self._hostname)
+        if wait is None or not wait.hostname:
+            return state_of(task)
+        word, _, reported = state_of(task).partition(" ")
+        return f"{word} on {wait.hostname} {reported if wait.is_routine else f'({wait.cause})'}".rstrip()
+
+    def _is_too_slow(self, task: pb.Task) -> bool:
+        """Whether the user's timeout also limits this task, although nothing is wrong with it."""
+        return self._timeout.is_for_all or task.status.state < pb.TASK_STATE_PREPARING
+
+    def _running_seconds(self, task: pb.Task, now: float) -> float:
+        """How long the task has run, including the time before it was first seen."""
+        since = self._up_since.get(task.id)
+        if since is None:
+            ran = 0.0
+            if task.id not in self._seen_starting and task.HasField("running_since"):
+                ran = self._wall_clock() - task.running_since.ToMicroseconds() / 1e6
+            since = self._up_since[task.id] = now - max(0.0, ran)
+        return now - since
+
+    def _name_of(self, task: pb.Task) -> str:
+        return f"{self.name}.{task.slot}" if task.slot else f"{self.name} on {self._hostname(task.node_id)}"
+
+    def _hostname(self, node_id: str) -> str:
+        return self._nodes().get(node_id, pb.Node()).description.hostname or node_id[:12]
+
+    def _is_over(self, status: ConvergenceStatus, now: float) -> bool:
+        service = status.service
+        if service.update_status.state in ROLLING or self._cause or status.stopping:
+            return False
+        if not all(slot.is_settled for slot in status.slots.values()) or not status.all_up:
+            status.unplaced = self._unplaced(status)
+            return bool(status.unplaced) or self._is_tolerated(status)
+        if not self._is_changed or self._has_rolled or is_job(service.spec.mode):
+            return True
+        # The cluster may be about to replace these tasks, or to add others.
+        return now - (self._known_since or 0) >= SETTLING_SECONDS
+
+    def _unplaced(self, status: ConvergenceStatus) -> str:
+        """Returns the text for `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
+        left = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
+        is_waiting = all(s.task.status.state < pb.TASK_STATE_ASSIGNED and s.trouble for s in left.values())
+        if (
+            not is_waiting
+            or not status.up
+            or len(status.slots) < status.total
+            or is_job(status.service.spec.mode)
+        ):
+            return ""
+        tasks, version = self._tasks.values(), status.service.spec_version.index
+        earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
+        # An update that completes has taken no slot's node away. Without one, only an outage is an excuse.
+        excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
+        if not left.keys() <= excused - {slot_of(task) for task in tasks if is_running(task)}:
+            return ""
+        return format_failures(together((slot.name, slot.trouble) for slot in left.values()))
+
+    def _is_on_lost_node(self, task: pb.Task) -> bool:
+        node = self._nodes().get(task.node_id)
+        return node is not None and node.status.state == pb.NODE_STATE_DOWN
+
+    def _is_tolerated(self, status: ConvergenceStatus) -> bool:
+        """Whether no more tasks fail than the update's configuration tolerates."""
+        ratio = status.service.spec.update_config.max_failure_ratio
+        if not self._has_rolled or not ratio or not status.total or len(status.slots) < status.total:
+            return False
+        failing = sum(not slot.is_settled for slot in status.slots.values())
+        return failing / status.total <= ratio and all(
+            slot.is_settled or slot.trouble for slot in status.slots.values()
+        )
+
+    def _check_given_up(self, status: ConvergenceStatus, now: float) -> None:
+        """Raises NotConverged once a task has failed that will not be replaced."""
+        given_up = [slot for slot in status.slots.values() if slot.phase is Phase.GIVEN_UP]
+        is_at_work = is_job(status.service.spec.mode) and any(map(is_desired, self._tasks.values()))
+        if not given_up or is_at_work or status.service.update_status.state in ROLLING:
+            self._given_up_since = None
+            return
+        if self._given_up_since is None:
+            self._given_up_since = now
+        if now - self._given_up_since >= SETTLING_SECONDS:
+            raise NotConverged(format_failures(together((slot.name, slot.trouble) for slot in given_up)))
+
+    def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
+        """Records what is wrong. Raises NotConverged after too long without progress."""
+        if late := [
+            t for t in status.stopping if now - self._progress_at >= grace_of(t) + self._timeout.seconds
+        ]:
+            names = [self._name_of(task) for task in late]
+            raise GaveUp(self.name, {"it has not stopped": names}, self._timeout, is_new=True)
+        pairs = [(slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble]
+        status.troubles = together(pairs)
+        courses = [self._courses[key] for key in status.slots]
+        wait = status.service.budget_wait
+        if not wait.is_stalled:
+            if wait.reason != self._awaited:
+                # In a group, the progress is that of other services.
+                self._awaited, self._progress_at = wait.reason, now
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = now
+        troubled = (self._stalled_since, *(course.troubled_since for course in courses))
+        since = min((at for at in troubled if at is not None), default=None)
+        if since is None and self._lacks_tasks(status):
+            since = self._progress_at
+        if since is None or now - max(since, self._progress_at) < self._timeout.seconds:
+            return
+        slow = [
+            (s.name, s.trouble or self._step_of(s.task)) for s in status.slots.values() if not s.is_settled
+        ]
+        if wait.reason:
+            # A task that is only prepared has no fault of its own.
+            slow = [*pairs, (f"service {self.name}", describe_wait(wait))]
+        reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
+        can_go_back = self._is_changed and status.service.HasField("previous_spec")
+        raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)
+
+    def _lacks_tasks(self, status: ConvergenceStatus) -> bool:
+        """Whether the cluster has not created all tasks, for no known reason."""
+        if is_job(status.service.spec.mode) and status.slots:
+            return False
+        serving = {slot_of(task) for task in self._tasks.values() if is_running(task)}
+        return len(serving | status.slots.keys()) < status.total
+
+
+def monitor_of(service: pb.Service) -> float:
+    """How many seconds a new task must run to count as stable."""
+    config = service.spec.update_config
+    return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+
+
+def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
+    task = slot.task
+    if failed is not None:
+        return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"
+    return reason_of(task) if task.status.err else ""
+
+
+def failure_message(services: Sequence[GaveUp], see: str) -> str:
+    """Lists every reason once, then what happens to the services. `see` is the command that shows them."""
+    pairs = [(name, reason) for each in services for reason, names in each.reasons.items() for name in names]
+    names = [each.name for each in services]
+    text = (
+        f"{format_failures(together(pairs), at_least=len(services))}\n"
+        f"Gave up waiting for {plural(len(names), 'service')} {', '.join(names)} after {services[0].after} "
+        f"without progress (--wait-timeout). The cluster keeps trying: see `swarmlet {see}`"
+    )
+    if all(each.is_new for each in services):
+        return text
+    return f"{text}, or go back with `swarmlet service rollback {names[0] if len(names) == 1 else 'SERVICE'}`"

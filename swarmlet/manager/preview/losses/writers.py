@@ -1,0 +1,228 @@
+"""The volumes and paths that get a second writer, which can destroy a database.
+
+The services of a volume always meet on its node. For a path, only the trial tells whether they do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import has_run, is_desired, is_running
+from swarmlet.manager.preview.change import ProposedChange, is_same_program, is_stopped
+from swarmlet.manager.preview.outcome import LossTrial, Outcome
+from swarmlet.manager.preview.slots import filled_at
+from swarmlet.placement.node_set import host_ports
+from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
+from swarmlet.rules.slot_tasks import slot_of
+from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
+from swarmlet.rules.volumes import written_volumes
+from swarmlet.rules.writers import (
+    allows_writers,
+    rollout_configs,
+    second_writer_warning,
+    several_writers_setting,
+    stop_first_flags,
+    writable_paths,
+)
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import data_storages
+
+_RISK = "which can destroy a database"
+
+
+def volume_writers(change: ProposedChange) -> Iterator[pb.Loss]:
+    """Yields the volumes that get a second writer: another task of one service, or another service.
+
+    Only what this change adds is reported. Writers that share a volume already must stay deployable.
+    """
+    view = change.view
+    writers: dict[str, list[pb.ServiceSpec]] = {}
+    for spec in change.specs.values():
+        current = view.services.by_name(spec.name)
+        if current is not None and (warning := second_writer_warning(spec, current.spec)):
+            has_data = any(_has_data(change, name) for name in written_volumes(current.spec.task_template))
+            yield _loss(spec, warning, "", has_data=has_data)
+        known = _volumes(change, current.spec) if current is not None else {}
+        new = [each for name, each in _volumes(change, spec).items() if name not in known]
+        if new and not writers:
+            # This reads all services of the swarm, so it is done at most once.
+            writers = _writers_by_volume(change)
+        for storage in new:
+            if ".Service" in storage.source:
+                # The template gives each service a volume of its own.
+                continue
+            for other in writers[storage.source]:
+                if other.name != spec.name and _excludes(change, spec, other, storage):
+                    has_data = _has_data(change, storage.source)
+                    yield _two_services(change, spec, other, storage, has_data=has_data)
+
+
+def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]:
+    """Yields the paths on which a task of the service would begin to write beside another."""
+    spec = outcome.spec
+    change = trial.change
+    if allows_writers(spec) or spec.name not in change.specs:
+        return
+    # Also while it is stopped: once it starts, this would no longer be new.
+    yield from _overlapping(trial, outcome)
+    if outcome.is_idle:
+        return
+    current = trial.before.services.by_name(spec.name)
+    present = trial.before.tasks.find("service", current.id) if current is not None else []
+    used = {(task.node_id, path) for task in filter(is_desired, present) for path in written_paths(task)}
+    was_alone = current is None or current.spec.mode.replicated.replicas <= 1
+    seen: set[tuple[str, str]] = set()
+    for slot in outcome.successor_ids:
+        task = trial.successor(outcome, slot) or pb.Task()
+        for path in written_paths(task) if task.status.state == pb.TASK_STATE_ASSIGNED else ():
+            if (task.node_id, path) in seen:
+                continue
+            seen.add((task.node_id, path))
+            storage = Storage(pb.MOUNT_TYPE_BIND, path, "")
+            has_data = filled_at(trial.before, path, task.node_id) is not None
+            is_new = (task.node_id, path) not in used
+            for other in _other_writers(trial, task, path):
+                if other.name == spec.name and was_alone:
+                    text = f"several tasks of service {spec.name} would write to {storage}, {_RISK}"
+                    yield _loss(spec, text, f"use one replica, or {_intended(spec)}", has_data=has_data)
+                elif other.name != spec.name and is_new and _excludes(change, spec, other, storage):
+                    yield _two_services(change, spec, other, storage, has_data=has_data)
+        yield None
+
+
+def _writers_by_volume(change: ProposedChange) -> dict[str, list[pb.ServiceSpec]]:
+    writers: dict[str, list[pb.ServiceSpec]] = {}
+    for spec in change.specs_after():
+        for name in _volumes(change, spec):
+            writers.setdefault(name, []).append(spec)
+    return writers
+
+
+def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.ServiceSpec]:
+    """The services whose tasks in other slots write to the path on the task's node, after the change."""
+    found = {}
+    for other in trial.view.tasks.find("local_volume", path):
+        service = trial.view.services.get(other.service_id)
+        is_own = (other.service_id, slot_of(other)) == (task.service_id, slot_of(task))
+        is_beside = other.node_id == task.node_id and is_desired(other) and not (is_own or other.one_off)
+        if is_beside and service is not None and path in written_paths(other):
+            name = service.spec.name
+            # A stopped or removed service has a task in the trial only to see where it would go.
+            spec = trial.change.specs.get(name) or (trial.before.services.by_name(name) or service).spec
+            if not (is_stopped(spec) or name in trial.change.removed):
+                found[name] = spec
+    return list(found.values())
+
+
+def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
+    """With start-first, two tasks write to one path, unless they are known to be single writers.
+
+    The order of rollbacks counts as soon as it is set, because an automatic rollback can ask nobody. A
+    service that has been overlapping is warned whenever its tasks are replaced, but stays deployable.
+    """
+    spec = outcome.spec
+    view = trial.before
+    is_rollback = trial.change.request.is_rollback
+    if is_job(spec.mode):
+        return
+    current = view.services.by_name(spec.name)
+    old = spec if current is None else current.spec
+    added: dict[str, list[str]] = {}
+    for kind in () if is_rollback else rollout_configs(spec):
+        known = set() if current is None or allows_writers(old) else _shared_in(kind, view, old, old)
+        for path in (_shared_in(kind, view, spec, spec) | _shared_in(kind, view, old, spec)) - known:
+            added.setdefault(path, []).append(kind)
+    # Under another name, or on a new path, the tasks first meet in a later update.
+    used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()
+    for path, kinds in sorted(added.items()):
+        yield _overlap(spec, path, kinds, has_data=path in used)
+    replaced = (each.task for each in outcome.slots if each.slot in outcome.successor_ids)
+    if not outcome.is_idle and any(map(is_running, replaced)):
+        shared = {kind: _shared_in(kind, view, old, spec) for kind in rollout_configs(spec)}
+        for path in sorted(shared["rollback" if is_rollback else "update"] - added.keys()):
+            yield _overlap(spec, path, [kind for kind in shared if path in shared[kind]], has_data=False)
+
+
+def _overlap(spec: pb.ServiceSpec, path: str, kinds: list[str], *, has_data: bool) -> pb.Loss:
+    during = " or ".join("an update" if kind == "update" else "a rollback" for kind in kinds)
+    keys = " and ".join(f"deploy.{kind}_config.order" for kind in kinds)
+    text = f"with start-first, two tasks of service {spec.name} write to path {path} during {during}, {_RISK}"
+    remedy = f"use {stop_first_flags(kinds)} (in a stack: {keys}), or {_intended(spec)}"
+    return _loss(spec, text, remedy, has_data=has_data)
+
+
+def _shared_in(kind: str, view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec) -> set[str]:
+    """The paths that tasks of the two specs write to at the same time, in an update or a rollback."""
+    if why_no_overlap(
+        view, new, pb.Task(spec=old.task_template), Act.UPDATE, rollout_configs(new)[kind].order
+    ):
+        return set()
+    paths = writable_paths(old) & writable_paths(new)
+    if not paths or _may_share_a_node(old, new):
+        return paths
+    # The successor may still start first on another node, which has the same files from a file server.
+    return {path for path in paths if any(is_shared(node, path) for node in view.nodes)}
+
+
+def _may_share_a_node(old: pb.ServiceSpec, new: pb.ServiceSpec) -> bool:
+    one, other = (
+        pb.Task(spec=each.task_template, endpoint=pb.Endpoint(ports=each.endpoint_spec.ports))
+        for each in (old, new)
+    )
+    is_limited = new.mode.HasField("replicated") and other.spec.placement.max_replicas == 1
+    has_same_port = not set(host_ports(one)).isdisjoint(host_ports(other))
+    return not (is_limited or has_same_port or exclude_each_other(one, other))
+
+
+def _volumes(change: ProposedChange, spec: pb.ServiceSpec) -> dict[str, Storage]:
+    """The volumes with data that the service's tasks write to, by name. A stopped one has no tasks."""
+    written = () if is_stopped(spec) else data_storages(change.view, spec.task_template)
+    return {each.source: each for each in written if not each.is_path}
+
+
+def _has_data(change: ProposedChange, name: str) -> bool:
+    view = change.view
+    return bool(view.nodes.count("volume", name)) or any(map(has_run, view.tasks.find("local_volume", name)))
+
+
+def _excludes(change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage) -> bool:
+    """Whether two services that write to one place must not run at the same time."""
+    if allows_writers(spec) or allows_writers(other):
+        return False
+    if other.name in change.orphans:
+        # Most likely the service was renamed, and would run beside its former self.
+        return True
+    if storage.is_path:
+        # Different programs often share a path on purpose, as a server and its backup do.
+        return is_same_program(spec, other)
+    if storage not in storages(spec.task_template):
+        # A project's folder, which is meant to be shared.
+        return False
+    # The services of a project are single writers unasked, and share their volumes on purpose.
+    if {spec.name, other.name} <= change.project and not is_same_program(spec, other):
+        return False
+    return any(each.task_template.placement.single_writer for each in (spec, other))
+
+
+def _two_services(
+    change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage, *, has_data: bool
+) -> pb.Loss:
+    first, second = sorted((spec.name, other.name))
+    remedy = f"mount it read-only in one of them, or {_intended(spec)}"
+    if other.name in change.orphans:
+        flag = "--remove-orphans" if change.project else "--prune"
+        remedy = f"the files no longer have {other.name}, and {flag} removes it first"
+    text = f"services {first} and {second} would both write to {storage}, {_RISK}"
+    return _loss(spec, text, remedy, has_data=has_data)
+
+
+def _intended(spec: pb.ServiceSpec) -> str:
+    return f"say that this is intended, with {several_writers_setting(spec)}"
+
+
+def _loss(spec: pb.ServiceSpec, text: str, remedy: str, *, has_data: bool) -> pb.Loss:
+    # Where no data exists yet, a second writer destroys nothing, and gets only a warning.
+    kind = pb.LOSS_KIND_SECOND_WRITER if has_data else pb.LOSS_KIND_RISK
+    return pb.Loss(kind=kind, service=spec.name, text=text, remedy=remedy)
