@@ -101,7 +101,7 @@ first() {
 
   local covered=()
   [ -z "${CHECK_COVERAGE:-}" ] ||
-    covered=(tests/sim/stories/services/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,util,store,manager,raft,ca,agent,network})
+    covered=(tests/sim/stories/services/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,convergence,databases,restic,util,store,manager,raft,ca,agent,network})
   beside mypy "$bin/mypy"
   beside layers "$bin/lint-imports" "${lint_imports[@]}"
   beside tests "${pytest[@]}" -q -n "$((jobs > 3 ? jobs - 1 : jobs))" "${by_file[@]}" "$story" tests/unit "${covered[@]}"
@@ -109,7 +109,7 @@ first() {
 
   [ -n "${CHECK_COVERAGE:-}" ] || return 0
   # Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
-  for gate in {api,rules,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
+  for gate in {api,rules,convergence,databases,restic,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
     step "coverage of ${gate%:*}"
     "$bin/coverage" report --include="swarmlet/${gate%:*}/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |
       tail -n 1
