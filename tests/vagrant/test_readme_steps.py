@@ -53,8 +53,14 @@ def shell(host: Host, command: str, stdin: bytes = b"") -> str:
 
 def on(host: Host, node: str, command: str, *, stdin: bytes = b"", fails: bool = False) -> str:
     done = host.run("vagrant", "ssh", node, "--no-tty", "-c", f"sudo {command}", stdin=stdin)
-    assert fails == (done.returncode != 0), f"{node}: {command}: {done.stdout[-4000:]}"
+    assert fails == (done.returncode != 0), f"{node}: {command}: {done.stdout[-4000:]}\n{journals(host)}"
     return done.stdout
+
+
+def journals(host: Host) -> str:
+    """The machines are removed after the last test, so a failure has to bring their logs along."""
+    command = "sudo journalctl --no-pager -n 40 -u swarmlet -u docker"
+    return "\n".join(host.run("vagrant", "ssh", node, "--no-tty", "-c", command).stdout for node in NODES)
 
 
 def power_off(host: Host, node: str) -> None:
@@ -146,6 +152,8 @@ def test_the_machine_comes_back_and_gets_a_replica(host: Host) -> None:
 
     until_nodes(host, "Ready", "Ready", "Ready")
     assert "node3" not in replicas(host, "Node")
+    # A rebalance gives its task two minutes. An emulated machine needs much of that for its first container.
+    on(host, "node3", "docker run --rm lab.invalid/nginx:alpine busybox true")
     on(host, "node1", on_page("swarmlet service rebalance"))
     until(lambda: replicas(host, "Node") == list(NODES), "one replica each")
     until_answers(host, "node3")
