@@ -1,4 +1,4 @@
-"""Tries a seeded sample of mutants of consensus, orchestration and scheduling on the tests that run them.
+"""Tries a seeded sample of mutants of one part of the core on the tests that run them.
 
 A survivor needs a test, shows code that can go, or belongs in tools/mutation/equivalent.txt. The status is 1
 if less than 90 % of the mutants that are not equivalent are caught. Run it in the root of the checkout, after
@@ -18,24 +18,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tools.mutation.mutants import Mutant, mutants_of, sample
+from tools.mutation.parts import PARTS
 from tools.mutation.runs import Copy, choose, record
 
-SOURCES = (
-    "raft/*.py",
-    "manager/orchestrator/*.py",
-    "manager/scheduler/*.py",
-    "manager/returning_tasks.py",
-    "placement/overlap.py",
-    "rules/convergence/slot_tasks.py",
-)
-TESTS = ("tests/unit/raft", "tests/unit/manager", "tests/unit/control", "tests/sim/stories")
 EQUIVALENT = Path(__file__).with_name("equivalent.txt")
 CAUGHT_SHARE_MIN = 0.9
 
 
 def main() -> int:
     options = _parser().parse_args()
-    sources = sorted(str(path) for pattern in SOURCES for path in Path("swarmlet").glob(pattern))
+    sources = PARTS[options.part].source_files()
     every = {mutant.id: mutant for source in options.files or sources for mutant in mutants_of(source)}
     if unknown := [name for name in options.mutants if name not in every]:
         sys.exit(f"no such mutant: {', '.join(unknown)}. A mutant gets another id when its line changes")
@@ -53,6 +45,7 @@ def main() -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tools.mutation", description=__doc__)
     parser.add_argument("mutants", nargs="*", metavar="ID", help="try these mutants, and no sample")
+    parser.add_argument("--part", choices=PARTS, default="planning", help="see tools/mutation/parts.py")
     parser.add_argument("--files", nargs="+", help="take mutants only from these of the source files")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--size", type=int, default=100, help="how many mutants the sample has")
@@ -63,8 +56,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _try_all(mutants: Sequence[Mutant], sources: Sequence[str], options: argparse.Namespace) -> list[bool]:
-    files = sorted(str(path) for folder in TESTS for path in Path(folder).rglob("test_*.py"))
-    tests = [] if options.tests else record(files, sources, options.jobs)
+    tests = [] if options.tests else record(PARTS[options.part].test_files(), sources, options.jobs)
     idle: queue.SimpleQueue[Copy] = queue.SimpleQueue()
 
     def is_caught(mutant: Mutant) -> bool:

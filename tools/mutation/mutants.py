@@ -1,4 +1,4 @@
-"""Finds the mutants that Cosmic Ray's operators can make of a file, and draws seeded samples of them."""
+"""Finds the mutants of a file, by Cosmic Ray's operators and by deletion, and draws seeded samples."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from cosmic_ray import plugins
 from cosmic_ray.ast import ast_nodes, get_ast
 from cosmic_ray.mutating import mutate_code
 
+from tools.mutation import deletions
 from tools.mutation.names import digest, line_names
+
+DELETION = "DeleteStatement"
+_INERT_TYPES = ("name", "string", "newline", "trailer", "atom_expr", "simple_stmt", "expr_stmt", "suite")
 
 
 @dataclass(frozen=True)
@@ -25,7 +29,7 @@ class Mutant:
     column: int
     operator: str
     occurrence: int
-    """Cosmic Ray's number for it among this operator's mutants of the file."""
+    """Its number among this operator's mutants of the file."""
     variant: int
 
     @property
@@ -37,14 +41,19 @@ class Mutant:
         return digest(self.place, self.operator, self.variant)
 
     def apply(self, source: str) -> str:
+        if self.operator == DELETION:
+            return deletions.without(source, deletions.statements(source)[self.occurrence])
         return str(mutate_code(source, plugins.get_operator(self.operator)(), self.occurrence))
 
 
 def mutants_of(path: str) -> Iterator[Mutant]:
     """Yields all mutants of a file, except those of type annotations and of the `*` among parameters."""
     source = Path(path).read_text(encoding="utf-8")
-    nodes = list(ast_nodes(get_ast(source)))
+    nodes = [node for node in ast_nodes(get_ast(source)) if not _is_inert(node)]
     names = line_names(path, source)
+    for occurrence, statement in enumerate(deletions.statements(source)):
+        line = statement.lineno
+        yield Mutant(path, line, True, names[line - 1], statement.col_offset, DELETION, occurrence, 0)
     for name in plugins.operator_names():
         operator_class = plugins.get_operator(name)
         if operator_class.arguments():
@@ -71,6 +80,11 @@ def sample(mutants: Iterable[Mutant], seed: int, size: int) -> list[Mutant]:
         by_place[mutant.place].append(mutant)
     places = sorted(by_place, key=lambda place: digest(seed, place))[:size]
     return [min(by_place[place], key=lambda mutant: digest(seed, mutant.id)) for place in places]
+
+
+def _is_inert(node: Any) -> bool:
+    """Whether no operator changes such a node. Most nodes are, and each would be shown to 200 operators."""
+    return node.type in _INERT_TYPES or (node.type == "operator" and node.value in "()[]{}.,:=")
 
 
 def _is_declaration(node: Any) -> bool:

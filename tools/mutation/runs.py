@@ -23,17 +23,23 @@ from tools.mutation.mutants import Mutant
 from tools.mutation.names import digest
 
 RECORDS = Path("build/mutation")
-"""Which lines the tests of a file run, by that file's content. An old record can only lower the score."""
+"""Which lines the tests of a file run, by its content and the sources' folders. An old record can only lower
+the score."""
 COPIED = ("swarmlet", "tests")
 MEMORY_BYTES_MAX = 8 << 30
 SECONDS_FACTOR = 4
 """A mutant is taken to loop once its tests have used this many times their usual processor time."""
 START_SECONDS = 20
+UNREACHED_SECONDS = 0.1
 HANG_SECONDS = 900
 """For a run that neither works nor ends, as when a thread outlives the tests."""
 
 _PLUGINS = ("pytest_asyncio.plugin", "pytest_timeout", "tools.mutation.plugin", "no:cacheprovider")
-_PYTEST = (sys.executable, "-m", "pytest", "-qx", "--tb=line", "-rfE", *(f"-p{name}" for name in _PLUGINS))
+_OWN_NETWORK = 'ip link set lo up && mkdir -p /run/netns && mount -t tmpfs none /run/netns && exec "$@"'
+# Root's mutant may fail to enter a test's namespace, and would then change the machine's routes and firewall.
+_ISOLATED = ("unshare", "--net", "--mount", "sh", "-c", _OWN_NETWORK, "sh") if os.geteuid() == 0 else ()
+_OPTIONS = ("-qx", "--tb=line", "-rfE", *(f"-p{name}" for name in _PLUGINS))
+_PYTEST = (*_ISOLATED, sys.executable, "-m", "pytest", *_OPTIONS)
 _ENVIRONMENT = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
 _run = partial(subprocess.run, env=_ENVIRONMENT, capture_output=True, text=True)
 
@@ -53,7 +59,8 @@ class RecordedTest:
 def record(files: Sequence[str], sources: Sequence[str], jobs: int) -> list[RecordedTest]:
     """Returns the tests of these files, after running those that have no record. Exits if one fails."""
     RECORDS.mkdir(parents=True, exist_ok=True)
-    records = {file: RECORDS / f"{digest(file, Path(file).read_bytes())}.json" for file in files}
+    folders = sorted({str(Path(source).parent) for source in sources})
+    records = {file: RECORDS / f"{digest(file, Path(file).read_bytes(), folders)}.json" for file in files}
 
     def run(batch: Sequence[str]) -> None:
         with tempfile.NamedTemporaryFile() as output:
@@ -79,6 +86,9 @@ def choose(mutant: Mutant, tests: Sequence[RecordedTest], seconds: float) -> lis
     """Returns the quickest tests that run the mutant's line, as many as fit into `seconds`."""
     in_file = [test for test in tests if mutant.path in test.lines]
     on_line = [test for test in in_file if mutant.line_name in test.lines[mutant.path]]
+    if mutant.is_in_function and not on_line:
+        # Hardly a test can fail, unless the line is newer than the record or runs at the import.
+        seconds = min(seconds, UNREACHED_SECONDS)
     chosen = []
     for test in sorted((mutant.is_in_function and on_line) or in_file, key=lambda test: test.seconds):
         if seconds <= 0:
