@@ -643,6 +643,37 @@ async def test_a_task_starts_after_one_of_its_slot_that_is_to_end(
     assert runtime.running_task_ids() == [new.id]
 
 
+def test_a_task_starts_only_once_the_runtime_has_confirmed_the_end_of_its_predecessor(tmp_path, monkeypatch):
+    terminate, is_engine_away = SimulatedController.terminate, True
+
+    async def failing_terminate(controller):
+        if is_engine_away:
+            raise Unavailable("the engine does not answer")
+        await terminate(controller)
+
+    async def story():
+        nonlocal is_engine_away
+        manager, runtime, old, new = FakeManager(), SimulatedRuntime("h"), assigned(), assigned()
+        for task in (old, new):
+            task.service_name, task.slot = "db", 1
+        async with an_agent(manager, runtime, tmp_path):
+            manager.assign(old, complete=True)
+            await manager.until_state(old, RUNNING)
+            runtime.end_task(old.id, 1)
+            await manager.until_state(old, pb.TASK_STATE_FAILED)
+
+            manager.assign(new)
+            await asyncio.sleep(60)
+            assert runtime.starts == [old.id]
+            assert "to confirm the end of it: the engine does not" in manager.statuses[new.id].wait_reason
+
+            is_engine_away = False
+            await manager.until_state(new, RUNNING)
+
+    monkeypatch.setattr(SimulatedController, "terminate", failing_terminate)
+    run_virtually(story)
+
+
 @pytest.mark.parametrize(
     ("known", "volume"), [(RUNNING, ""), (RUNNING, "data"), (pb.TASK_STATE_ORPHANED, "")]
 )

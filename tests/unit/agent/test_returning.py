@@ -7,7 +7,7 @@ from pathlib import Path
 from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 from tests.simulated import NoProxy, SimulatedRuntime
-from tests.unit.agent.fakes import FakeManager, an_agent
+from tests.unit.agent.fakes import FakeManager, an_agent, assigned
 
 
 class _Network(NoProxy):
@@ -63,3 +63,22 @@ async def test_an_agent_that_does_not_have_what_it_is_to_keep_asks_for_everythin
 
     assert not manager.hellos[1].services_digest
     assert not manager.hellos[1].nodes_digest
+
+
+async def test_a_task_that_was_checked_after_a_return_still_says_so_in_its_next_state(tmp_path: Path) -> None:
+    manager, task = FakeManager(), assigned(pb.TASK_STATE_READY)
+    info = pb.SessionInfo(heartbeat_period_ns=10**9)
+    info.node.status.returned_at.FromSeconds(1000)
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, pb.TASK_STATE_READY)
+        manager.say(pb.ManagerMessage(session=info))
+        manager.assign(task, complete=True)
+        await manager.until(lambda: manager.statuses[task.id].HasField("checked_after"))
+
+        task.desired_state = pb.TASK_STATE_RUNNING
+        manager.assign(task)
+        status = await manager.until_state(task, pb.TASK_STATE_RUNNING)
+
+    assert status.checked_after == info.node.status.returned_at

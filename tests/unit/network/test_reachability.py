@@ -221,6 +221,25 @@ def test_dropped_esp_takes_out_only_the_tasks_on_encrypted_networks():
     assert node.reports == [[("there", True)]]
 
 
+def test_a_task_on_a_new_encrypted_network_is_avoided_at_once_if_its_node_drops_esp():
+    def with_secret(table, network_id, vni):
+        secret = make_network(network_id, network_id, vni=vni)
+        secret.spec.driver_configuration.options[networks.ENCRYPTED_OPTION] = ""
+        service = make_service(
+            make_endpoint(f"t{vni}1", "here", HERE, network_id=network_id),
+            make_endpoint(f"t{vni}2", "there", THERE, network_id=network_id),
+        )
+        service.service_id = network_id
+        known = {**table.networks, network_id: secret}
+        return replace(table, services=[*table.services, service], networks=known)
+
+    table = with_secret(make_table(), "n2", 4097)
+    node = Node(table, silent=[NodePath("there", encrypted=True)])
+    node.run_for(5)
+
+    assert used(node.reachability.update(with_secret(table, "n3", 4098))) == ["here", "here"]
+
+
 def test_a_path_is_reported_once_it_has_lasted_and_until_it_answers_even_without_tasks_behind_it():
     node = Node(make_table())
 

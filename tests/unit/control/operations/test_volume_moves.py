@@ -58,6 +58,25 @@ async def test_refused_move_changes_nothing(objects, nodes, reason):
     assert desk.store.view.all_objects() == before
 
 
+async def test_a_move_is_refused_if_its_target_was_drained_while_the_nodes_were_asked():
+    desk = desk_with(*in_use(a_database()))
+
+    def drain(transaction):
+        with transaction.edit(transaction.get(pb.Node, "b")) as node:
+            node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+
+    class DrainedMeanwhile(Nodes):
+        async def call(self, node_id, request, inputs=None, *, seconds):
+            if node_id == "b":
+                await desk.store.update(drain)
+            yield pb.AgentAnswer(volume=pb.VolumeAnswer(facts=self.facts[node_id]))
+
+    with pytest.raises(FailedPrecondition, match="node b takes no tasks"):
+        await move(desk, DrainedMeanwhile())
+
+    assert not list(desk.store.view.volume_claims)
+
+
 async def test_nothing_else_changes_a_volume_or_its_users_while_it_is_moved():
     service, task = in_use(a_database())
     desk = desk_with(service, task)

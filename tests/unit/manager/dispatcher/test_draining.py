@@ -134,6 +134,22 @@ async def test_a_node_that_went_among_too_many_changes_holds_nothing_up(
         await other.until(lambda: isinstance(other.error, NotFound if is_removed else Unavailable))
 
 
+async def test_a_shutdown_goes_on_as_soon_as_the_last_node_that_it_waits_for_is_down(connect) -> None:
+    a, b, service = a_node("a"), a_node("b"), a_published_service()
+    task = a_serving_task(service, a.id)
+    store = make_store(a, b, service, task)
+
+    async with leading(store, confirm_wait_seconds=3600) as dispatcher:
+        own = await connect(dispatcher, a)
+        await connect(dispatcher, b, confirms=False)
+        await change_task(store, task.id, desired=pb.TASK_STATE_SHUTDOWN)
+        await assert_held_back(own, task)
+
+        await _set_state(store, b.id, pb.NODE_STATE_DOWN)
+
+        await until_stopped(own, task)
+
+
 async def test_a_node_that_is_down_holds_nothing_up(connect) -> None:
     a, b = a_node("a"), a_node("b", state=pb.NODE_STATE_DOWN)
     service = a_published_service()
