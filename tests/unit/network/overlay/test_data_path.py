@@ -1,0 +1,117 @@
+"""A node keeps its data path's address while the interface is away, and sends nothing another way."""
+
+from contextlib import nullcontext
+from dataclasses import replace
+from ipaddress import IPv4Address, ip_interface
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.network.netlink import fdb, links, underlay
+from swarmlet.network.overlay import data_path
+from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
+
+TUNNEL = links.Link(index=7, name="wg0", kind="", up=True, mtu=1420, mac=b"")
+ADDRESS, OTHER = IPv4Address("10.8.0.2"), IPv4Address("10.8.0.3")
+each_setting = pytest.mark.parametrize("configured", ["wg0", str(ADDRESS)])
+
+
+class Host:
+    """Has at most one interface."""
+
+    link = TUNNEL
+    addresses = ("fd00::2", ADDRESS)
+
+
+@pytest.fixture
+def host(monkeypatch):
+    host = Host()
+    monkeypatch.setattr(data_path, "RouteSocket", nullcontext)
+    monkeypatch.setattr(links, "find_link", lambda _, name: host.link if name == TUNNEL.name else None)
+    monkeypatch.setattr(underlay, "own_link", lambda _, own: host.link if own in host.addresses else None)
+    monkeypatch.setattr(fdb, "list_addresses", lambda *_: list(map(ip_interface, host.addresses)))
+    return host
+
+
+@pytest.fixture
+def started(host, tmp_path):
+    def start(configured):
+        path = DataPath(configured, tmp_path / "data-path")
+        path.refresh()
+        return path
+
+    return start
+
+
+@pytest.mark.parametrize(("configured", "interface"), [("wg0", "wg0"), (str(ADDRESS), "")])
+def test_an_interface_or_its_address_gives_the_address_and_the_mtu(started, configured, interface):
+    path = started(configured)
+
+    assert (path.address, path.source, path.mtu, path.error) == (ADDRESS, ADDRESS, 1420, "")
+    assert path.described() == pb.DataPath(addr=str(ADDRESS), interface=interface)
+    assert not path.refresh()
+
+
+@pytest.mark.parametrize(
+    ("configured", "change", "error"),
+    [
+        ("wg0", {"link": None}, "interface wg0 does not exist"),
+        ("wg0", {"addresses": ["fd00::2"]}, "wg0 has no IPv4 address"),
+        ("wg0", {"link": replace(TUNNEL, up=False)}, "wg0 is down"),
+        (str(ADDRESS), {"addresses": []}, "no interface has the data path address 10.8.0.2"),
+    ],
+)
+def test_while_the_path_is_away_nothing_is_sent_and_a_new_daemon_knows_it_too(
+    host, started, configured, change, error
+):
+    path = started(configured)
+    vars(host).update(change)
+
+    assert path.refresh()
+    for each in (path, started(configured)):
+        assert (each.address, each.source, each.mtu) == (ADDRESS, NO_ADDRESS, 1420)
+        assert error in each.error
+
+    vars(host).clear()
+    assert path.refresh()
+    assert (path.source, path.error) == (ADDRESS, "")
+
+
+def test_an_interface_that_never_was_there_has_no_address_whatever_another_one_had(started):
+    started("wg0")
+
+    path = started("wg1")
+
+    assert (path.address, path.source, path.mtu) == (None, NO_ADDRESS, 0)
+    assert path.described() == pb.DataPath(interface="wg1")
+
+
+def test_an_address_that_never_was_here_is_that_of_a_router(started):
+    path = started("192.0.2.1")
+
+    assert (path.address, path.source, path.error) == (IPv4Address("192.0.2.1"), None, "")
+
+
+def test_the_address_changes_only_when_the_interface_has_lost_it(host, started):
+    path = started("wg0")
+
+    host.addresses = (OTHER, ADDRESS)
+    assert not path.refresh()
+    host.addresses = (OTHER,)
+    assert path.refresh() and path.source == OTHER
+
+
+@each_setting
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"configured": "wg0", "address": "x", "mtu": 1}'])
+def test_a_damaged_file_is_replaced(host, started, tmp_path, configured, text):
+    (tmp_path / "data-path").write_text(text)
+    started(configured)
+    host.link = None
+
+    assert started(configured).mtu == 1420
+
+
+def test_a_file_that_cannot_be_written_does_not_break_the_path(started, tmp_path):
+    (tmp_path / "data-path").mkdir()
+
+    assert started("wg0").source == ADDRESS

@@ -1,0 +1,73 @@
+"""From where, and at which addresses, a node asks whether the path to another one works."""
+
+from dataclasses import replace
+from ipaddress import IPv4Address
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import NotFound
+from swarmlet.network import path_probes
+from swarmlet.network.connections.rules import NodePath
+from swarmlet.network.path_probes import TASKS_MAX, PathProbes, Source
+from tests.unit.network.endpoints import make_endpoint, make_network, make_service, make_table
+from tests.unit.network.icmp import ANSWERS, IcmpSocket
+
+THERE, OWN, TASK = NodePath("there"), "10.0.1.5", "10.0.1.6"
+TABLE = make_table(make_service(make_endpoint("t1", "here", OWN), make_endpoint("t2", "there", TASK)))
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr(path_probes, "WAITS_SECONDS", (0.001,) * 15)
+
+
+def source(sock):
+    return Source(AsyncMock(return_value=sock), IPv4Address(OWN))
+
+
+async def test_on_the_ingress_network_the_nodes_themselves_are_asked():
+    table = make_table(ingress=True)
+    table.nodes["new"] = pb.NodeAddress(node_id="new")
+    table.nodes["silent"] = pb.NodeAddress(node_id="silent", ingress_address="10.0.1.203/24")
+    sock, paths = IcmpSocket({"10.0.1.202": ANSWERS}), list(map(NodePath, ("there", "silent", "new", "gone")))
+
+    assert await PathProbes().probe(table, {"n1": source(sock)}, paths) == {THERE: True, paths[1]: False}
+    assert sock.bound == OWN
+
+
+async def test_elsewhere_a_few_of_the_nodes_serving_tasks_are_asked_as_the_newest_table_has_them():
+    starting = make_endpoint("t1", "there", "10.0.1.9", pb.ENDPOINT_STATE_STARTING)
+    serving = [make_endpoint(f"t{number}", "there", f"10.0.1.{number}") for number in range(10, 20)]
+    serving[0].networks[0].addresses.append("fd00::10/64")
+    probes, first, second = PathProbes(), IcmpSocket({TASK: ANSWERS}), IcmpSocket({})
+
+    assert await probes.probe(TABLE, {"n1": source(first)}, [THERE]) == {THERE: True}
+    await probes.probe(make_table(make_service(starting, *serving)), {"n1": source(second)}, [THERE])
+
+    assert set(second.asked) == {f"10.0.1.{number}" for number in range(10, 10 + TASKS_MAX)}
+
+
+async def test_each_path_is_probed_on_the_first_network_of_its_kind():
+    known = {name: make_network(name) for name in ("secret", "first", "second")}
+    known["secret"].spec.driver_configuration.options[networks.ENCRYPTED_OPTION] = ""
+    tasks = [make_endpoint("t1", "there", TASK, network_id=name) for name in known]
+    table = replace(make_table(make_service(*tasks)), networks=known)
+    with IcmpSocket({}) as unused:
+        sockets = {"left": unused, "secret": IcmpSocket({}), "first": IcmpSocket({TASK: ANSWERS})}
+        sources = {name: source(sock) for name, sock in (sockets | {"second": unused}).items()}
+
+        answers = await PathProbes().probe(table, sources, [THERE, NodePath("there", encrypted=True)])
+
+    assert answers == {THERE: True, NodePath("there", encrypted=True): False}
+    assert unused.asked == []
+
+
+async def test_a_container_that_is_ending_says_nothing_about_the_path():
+    ended = Source(AsyncMock(side_effect=NotFound("no such namespace")), IPv4Address(OWN))
+    without_interface = IcmpSocket({})
+    without_interface.bind = Mock(side_effect=OSError("cannot assign requested address"))
+
+    for each in (ended, source(without_interface)):
+        assert await PathProbes().probe(TABLE, {"n1": each}, [THERE]) == {}
