@@ -4,7 +4,7 @@ import asyncio
 import codecs
 import gzip
 from datetime import UTC, datetime
-from unittest.mock import Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,7 +12,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.control.operations.dump_loader import DumpLoader
 from swarmlet.control.operations.dump_sources import UploadedDump
-from tests.builders import a_cluster, a_node, a_service, make_store
+from swarmlet.rules.backups.databases import DATABASES
+from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 
 ROWS = "CREATE TABLE t (s text);\nCOPY t (s) FROM stdin;\nGrüße\nlast\n\\.\n"
 INSERTS = "CREATE TABLE `t` (`s` text);\nINSERT INTO `t` VALUES\n('Grüße'),\n('last');\n"
@@ -55,9 +56,11 @@ class Node:
         self.status = status
         self.missing = missing
         self.loaded = None
+        self.scratch = AsyncMock()
 
     async def run_task(self, make_task, *_):
-        make_task(self.view, "task").status.container_status.container_id = "container"
+        self.task = make_task(self.view, "task")
+        self.task.status.container_status.container_id = "container"
         yield pb.ExecOutput()
         await asyncio.Future()
 
@@ -74,7 +77,7 @@ class Node:
         yield pb.AgentAnswer(exec={"exit_code": self.status if is_load else 0})
 
 
-async def load(dump, *, declared="", by_command=True, is_copy=True, node=None):
+async def load(dump, *, declared="", by_command=True, is_copy=True, node=None, mounts=(), is_serving=False):
     """Returns what the client has got, and the warnings."""
 
     async def requests():
@@ -84,14 +87,17 @@ async def load(dump, *, declared="", by_command=True, is_copy=True, node=None):
 
     node = node or Node()
     service = a_service("db", backup=pb.BackupPolicy(database=declared))
-    store = make_store(a_cluster(), a_node("one", id="one"), service)
+    service.spec.task_template.container_spec.mounts.extend(mounts)
+    host = a_node("one", id="one", description={"volumes": {"names": ["data", "static", "log"]}})
+    serving = [a_task(service, node_id="one", id="serving")] if is_serving else []
+    store = make_store(a_cluster(), host, service, *serving)
     node.view = store.view
     policy = pb.BackupPolicy(restore_command="load") if by_command else service.spec.backup
     loader = DumpLoader(
         store,
         node,
         node,
-        Mock(),
+        node.scratch,
         lambda: datetime.now(UTC),
         service=service,
         policy=policy,
@@ -209,3 +215,163 @@ async def test_an_archive_that_another_command_cannot_load_is_named():
         FailedPrecondition, match=r"(?s)status 1.*custom or tar format.*--command 'pg_restore "
     ):
         await load(ARCHIVE, node=Node(status=1))
+
+
+def a_volume(name, **fields):
+    return pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=name, target=f"/{name}", **fields)
+
+
+async def test_the_loading_program_can_write_to_nothing_that_is_in_use():
+    node, path = Node(), pb.Mount(type=pb.MOUNT_TYPE_BIND, source="/srv", target="/srv")
+    device = a_volume("data", volume_options={"driver_config": {"name": "local"}})
+    others = [a_volume("static", read_only=True), a_volume("missing", read_only=True), a_volume("log")]
+
+    await load(pg_dump(), node=node, mounts=[device, path, *others])
+
+    mounts = node.task.spec.container_spec.mounts
+    assert [(mount.source, mount.read_only) for mount in mounts[:3]] == [
+        ("new", False),
+        ("/srv", True),
+        ("static", True),
+    ]
+    assert not mounts[0].volume_options.HasField("driver_config")
+    assert mounts[3:] == [
+        pb.Mount(type=pb.MOUNT_TYPE_TMPFS, target=target) for target in ("/missing", "/log")
+    ]
+    assert (node.task.node_id, node.task.spec.log_driver.name) == ("one", "none")
+
+
+# ---- a `database`, whose scripts load the dump
+
+SETTINGS = b"-- setting shared_preload_libraries\n"
+TABLE = f"-- Data for Name: t\n{ROWS}"
+
+
+def account(name, password):
+    return f"account {name.encode().hex()} 1 {password}\n".encode()
+
+
+class Postgres(Node):
+    """Answers the scripts of its `database`. `answers` are by script; `ends_at` is the start that fails."""
+
+    def __init__(self, *, ends_at=0, **answers):
+        super().__init__()
+        self.answers = {"directory": {"stdout": b"/data/pg\n"}, "query": {"stdout": b"2\n"}, **answers}
+        self.ends_at = ends_at
+        self.steps = []
+
+    async def run_task(self, make_task, *_):
+        self.steps.append("start")
+        if self.steps.count("start") == self.ends_at:
+            yield pb.ExecOutput(stderr=b"no such library")
+            return
+        async for output in super().run_task(make_task):
+            yield output
+
+    async def call(self, _, call, messages):
+        if self.steps.count("start") == self.ends_at:
+            await asyncio.Future()
+        scripts = DATABASES["postgres"]._asdict()
+        names = ("query", "accounts", "directory", "prepare", "load", "configure", "authorize")
+        name = next((name for name in names if call.exec.spec.command[-1].endswith(scripts[name])), "")
+        data = b""
+        while messages is not None and not (message := await anext(messages)).stdin_closed:
+            data += message.stdin
+        if name in ("prepare", "load", "configure", "authorize"):
+            self.steps.append(name)
+        if name == "load":
+            self.loaded = data
+        answer = self.answers.get("running_accounts" if call.exec.task_id == "serving" else name, {})
+        yield pb.AgentAnswer(exec={key: value for key, value in answer.items() if key != "exit_code"})
+        yield pb.AgentAnswer(exec={"exit_code": answer.get("exit_code", 0) if messages else 0})
+
+
+async def load_database(node, dump=None, **options):
+    dump = dump or pg_dumpall(TABLE)
+    return await load(
+        dump, declared="postgres", by_command=False, node=node, mounts=[a_volume("data")], **options
+    )
+
+
+async def test_a_database_keeps_the_passwords_of_its_running_server():
+    node = Postgres(
+        running_accounts={"stdout": account("app", "aa") + account("later", "bb")},
+        accounts={"stdout": account("app", "cc")},
+        load={"stdout": account("app", "dd") + b"warning an extension is missing\n"},
+    )
+
+    loaded, warnings = await load_database(node, is_copy=False, is_serving=True)
+
+    assert loaded == f"{b'app'.hex()} aa\n{b'later'.hex()} bb\n\n".encode() + pg_dumpall(TABLE)
+    assert warnings == [
+        "the restored database lacks the account later, as the dump does",
+        "the present password stays, and differs from the backup's, for the account app",
+        "an extension is missing",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("configured", "ends_at", "starts", "warning"),
+    [
+        (b"warning odd\n", 0, 0, "odd"),
+        (b"warning odd\nrestart\n", 0, 1, "odd"),
+        (
+            b"warning odd\nrestart\n",
+            2,
+            2,
+            "does not start with them: db ended before its dump was loaded:\nno such library",
+        ),
+    ],
+)
+async def test_a_server_gets_the_dumps_settings_first_unless_it_does_not_start_with_them(
+    configured, ends_at, starts, warning
+):
+    node = Postgres(
+        ends_at=ends_at, configure={"stdout": configured}, authorize={"stdout": b"warning logins\n"}
+    )
+
+    _, (first, second) = await load_database(node, SETTINGS + pg_dumpall(TABLE))
+
+    assert node.steps == ["start", "configure", *["start"] * starts, "prepare", "load", "authorize"]
+    assert first.endswith(warning) and second == "logins"
+    assert (node.scratch.until_unused.await_count, node.scratch.remove.await_count) == (
+        starts > 0,
+        starts > 1,
+    )
+
+
+@pytest.mark.parametrize(
+    ("node", "error"),
+    [
+        ({"ends_at": 1}, "db ended before its dump was loaded"),
+        (
+            {"directory": {"stdout": b"/var/lib/pg"}},
+            "keeps its data in /var/lib/pg, which is not in the volume data",
+        ),
+        (
+            {"prepare": {"stderr": b"denied", "exit_code": 1}},
+            "a query of the new database of db failed:\ndenied",
+        ),
+        ({"query": {"stdout": b"1\n"}}, "table t of db has 1 rows after the loading, and 2 in the dump"),
+        (
+            {"load": {"exit_code": 3}},
+            'status 3\nTo go on, correct the file, and .*--file FILE data". For the dump of',
+        ),
+        ({"load": {"exit_code": 213}}, "ended before it had read the whole dump"),
+        ({"load": {"stderr": b"ERROR:  no such type\n"}}, "went on after an error.*\nERROR:  no such type"),
+    ],
+)
+async def test_a_database_that_may_lack_a_part_of_the_dump_is_refused(node, error):
+    with pytest.raises(FailedPrecondition, match=error):
+        await load_database(Postgres(**node))
+
+
+async def test_a_database_may_have_more_rows_than_the_dump_and_what_is_odd_is_said():
+    node = Postgres(query={"stdout": b"3\n"}, load={"stderr": b"NOTICE: skipping\n"})
+
+    _, warnings = await load_database(node, pg_dumpall(TABLE.replace("Grüße\nlast\n", "")))
+
+    assert warnings == [
+        "the restore command of db succeeded, but wrote to standard error:\nNOTICE: skipping",
+        "the dump has no rows",
+    ]

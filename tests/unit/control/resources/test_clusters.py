@@ -8,11 +8,13 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca import tokens, unlockkey
 from swarmlet.ca.root import RootCA
 from swarmlet.control.bootstrap import write_initial_cluster
 from swarmlet.store.store import Store
-from tests.builders import NOW, make_store
+from tests.builders import NOW, a_cluster, a_secret, make_store
+from tests.unit.control.backups import CREDENTIALS, REPOSITORY
 from tests.unit.control.fakes import Desk, make_desk
 
 HOUR_NS = 3600 * 10**9
@@ -340,3 +342,88 @@ async def test_the_unlock_key_is_in_no_other_answer() -> None:
 def test_what_is_no_unlock_key_is_refused_in_dockers_words(text: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^swarm could not be unlocked: invalid key provided$"):
         unlockkey.from_text(text)
+
+
+# ---- settings that are checked against the swarm
+
+
+def a_current_swarm(*objects, **fields):
+    return make_desk(a_cluster(feature_level=FEATURE_LEVEL, **fields), *objects)
+
+
+async def changed(desk, settings=None, **fields):
+    """Returns the stored cluster after an update; `settings` are merged into its spec."""
+    cluster = desk.store.view.cluster()
+    request = pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec, **fields)
+    request.spec.MergeFrom(pb.ClusterSpec(**settings or {}))
+    await desk.control.update_cluster(request)
+    return desk.store.view.cluster()
+
+
+async def test_only_another_url_for_notifications_forgets_what_was_reported():
+    desk = a_current_swarm(notifications={"url": "https://chat.test/a", "error": "refused"})
+
+    assert (await changed(desk, notify_url="https://chat.test/a")).notifications.error
+    assert not (await changed(desk, notify_url="http://chat.test:81/b")).notifications.error
+    assert desk.store.view.cluster().notifications.url == "http://chat.test:81/b"
+    assert not (await changed(desk, notify_url="")).HasField("notifications")
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "ftp://h/",
+        "https:///x",
+        "https://h:0/",
+        "https://h:x/",
+        "https://h/a b",
+        "https://h/\n",
+        "https://h/" * 300,
+    ],
+    ids=lambda url: url[:20],
+)
+async def test_a_url_that_cannot_be_posted_to_is_refused(url):
+    with pytest.raises(InvalidArgument, match="invalid URL for --notify"):
+        await changed(a_current_swarm(), notify_url=url)
+
+
+async def test_new_settings_of_backups_are_tried_at_once():
+    desk = a_current_swarm(a_secret("backup", CREDENTIALS))
+    assert not (await changed(desk)).backups.state.HasField("queued_at")
+
+    cluster = await changed(desk, {"backup": {"repository": REPOSITORY, "secret": "backup"}})
+
+    assert cluster.backups.state.queued_at.seconds == NOW.timestamp()
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"backup": {"repository": REPOSITORY, "secret": "unknown"}}, "secret unknown not found"),
+        ({"acme": {"eab_key_id": "kid", "eab_secret": "unknown"}}, "secret unknown not found"),
+        ({"acme": {"email": "nobody"}}, "e-mail address"),
+        ({"router": {"proxy_protocol": True}}, "needs a trusted proxy"),
+        ({"ca_config": {"external_cas": [{"url": "https://ca.test"}]}}, "external CAs are not implemented"),
+    ],
+)
+async def test_a_setting_that_would_not_be_carried_out_is_refused(settings, reason):
+    with pytest.raises(InvalidArgument, match=reason):
+        await changed(a_current_swarm(), settings)
+
+
+async def test_the_login_for_the_routers_image_goes_to_no_other_registry():
+    desk = a_current_swarm()
+    await changed(desk, {"router": {"image": "one.test/traefik:3"}}, router_pull_auth=b"login")
+
+    assert (await changed(desk, {"router": {"image": "one.test/traefik:3.1"}})).router_pull_auth == b"login"
+    assert (await changed(desk, {"router": {"image": "two.test/traefik:3.1"}})).router_pull_auth == b""
+
+
+async def test_after_a_recovery_tasks_are_released_before_schedules_resume():
+    desk = a_current_swarm(recovery={"holds_tasks": True})
+
+    cluster = await changed(desk, release_tasks=True)
+    assert cluster.HasField("recovery") and not cluster.recovery.holds_tasks
+
+    await changed(desk, resume_schedules=True)
+    assert not (await changed(desk, release_tasks=True)).HasField("recovery")

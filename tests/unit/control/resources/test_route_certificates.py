@@ -1,0 +1,123 @@
+"""Adding, renewing and removing the certificates of routes leaves no route without one."""
+
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.control.resources import route_certificates
+from tests.builders import NOW, a_cluster, a_service
+from tests.certificates import DAY, a_certificate, a_leaf
+from tests.unit.control.fakes import make_desk
+
+SHOP, WWW = "shop.example.com", "www.example.com"
+ORDERED = {"automatic": True, "source": pb.CERTIFICATE_SOURCE_ACME}
+
+
+def desk_with(*objects, hosts=(SHOP,), **cluster):
+    routes = [pb.Route(host=host, target_port=80) for host in hosts]
+    service = a_service(endpoint_spec=pb.EndpointSpec(routes=routes))
+    return make_desk(a_cluster(feature_level=FEATURE_LEVEL, **cluster), service, *objects)
+
+
+async def add(desk, *names):
+    pair = a_leaf(*names, start=NOW - DAY)
+    return await desk.control.add_certificate(pb.AddCertificateRequest(pem=pair.pem + pair.key_pem))
+
+
+async def renew(desk):
+    await desk.control.renew_certificate(pb.RenewRouteCertificateRequest(name=SHOP))
+
+
+async def remove(desk):
+    await desk.control.remove_certificate(pb.RemoveCertificateRequest(name=SHOP))
+
+
+async def listed(desk):
+    return (await desk.control.list_certificates(pb.ListCertificatesRequest())).certificates
+
+
+async def test_an_own_certificate_takes_the_place_of_the_automatic_one_and_is_listed_without_its_key():
+    desk = desk_with(a_certificate(spec=ORDERED, failure={"message": "no"}, renew_at={"seconds": 1}))
+
+    await add(desk, SHOP)
+
+    (shown,) = await listed(desk)
+    assert shown.spec == pb.CertificateSpec(name=SHOP, source=pb.CERTIFICATE_SOURCE_USER)
+    assert (shown.issued.names, shown.issued.key_pem) == ([SHOP], b"")
+    assert not shown.HasField("failure") and not shown.HasField("renew_at")
+
+
+async def test_the_swarm_signs_a_valid_name_later():
+    desk = desk_with()
+
+    added = (await desk.control.add_certificate(pb.AddCertificateRequest(sign_name=SHOP))).certificate
+
+    assert (added.spec.source, added.HasField("issued")) == (pb.CERTIFICATE_SOURCE_SWARM, False)
+    with pytest.raises(InvalidArgument):
+        await desk.control.add_certificate(pb.AddCertificateRequest(sign_name="no name"))
+
+
+async def test_a_replacement_has_to_cover_all_routes_of_the_certificate():
+    desk = desk_with(hosts=(SHOP, WWW, "other.test"))
+    await add(desk, SHOP, WWW)
+    await add(desk, SHOP, "*.example.com")
+
+    with pytest.raises(FailedPrecondition, match=f"serves {WWW}, and the new one does not"):
+        await add(desk, SHOP)
+
+
+async def test_only_added_certificates_count_for_the_limit_and_they_can_still_be_replaced(monkeypatch):
+    monkeypatch.setattr(route_certificates, "ADDED_MAX", 1)
+    desk = desk_with(a_certificate(spec=ORDERED))
+    await add(desk, WWW)
+    await add(desk, WWW)
+
+    for name in (SHOP, "new.example.com"):
+        with pytest.raises(InvalidArgument, match="remove those that are unused"):
+            await add(desk, name)
+
+
+def failed(retry_seconds, *, rate_limited=True):
+    failure = pb.Certificate().failure
+    failure.message, failure.rate_limited = "too many orders", rate_limited
+    failure.retry_at.FromDatetime(NOW + timedelta(seconds=retry_seconds))
+    return a_certificate(spec=ORDERED, failure=failure)
+
+
+@pytest.mark.parametrize("certificate", [failed(0), failed(60, rate_limited=False)])
+async def test_a_renewal_is_due_at_once_also_after_a_failure(certificate):
+    desk = desk_with(certificate)
+
+    await renew(desk)
+
+    (shown,) = await listed(desk)
+    assert (shown.renew_at.seconds, shown.HasField("failure")) == (NOW.timestamp(), False)
+
+
+@pytest.mark.parametrize(
+    ("certificate", "swarm", "reason"),
+    [
+        (a_certificate(spec={"source": pb.CERTIFICATE_SOURCE_USER}), {}, "your own certificate"),
+        (a_certificate(spec=ORDERED), {"hosts": ["other.test"]}, "serves no route"),
+        (a_certificate(spec=ORDERED), {"recovery": {}}, "paused"),
+        (failed(60), {}, "too many orders; the next attempt is at 2026-01-02 03:05 UTC"),
+    ],
+)
+async def test_a_renewal_that_would_not_happen_is_refused(certificate, swarm, reason):
+    with pytest.raises(FailedPrecondition, match=reason):
+        await renew(desk_with(certificate, **swarm))
+
+
+async def test_a_certificate_can_be_removed_once_neither_a_route_nor_a_dns_record_needs_it():
+    with pytest.raises(FailedPrecondition, match="in use by a route"):
+        await remove(desk_with(a_certificate(spec=ORDERED)))
+    with pytest.raises(FailedPrecondition, match="is not removed yet"):
+        await remove(desk_with(a_certificate(spec=ORDERED, challenge_records=[{}]), hosts=()))
+
+    desk = desk_with(a_certificate(spec=ORDERED, challenge_records=[{"failures": 1}]), hosts=())
+    await remove(desk)
+    with pytest.raises(NotFound, match=f"certificate {SHOP} not found"):
+        await remove(desk)

@@ -1,0 +1,90 @@
+"""Options of routes that would not work, or would protect less than they seem to."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.control.validation import route_options
+from swarmlet.control.validation.route_options import (
+    check_options,
+    check_passwords,
+    check_proxies,
+    option_warnings,
+)
+from tests.builders import a_secret, a_service, make_store
+
+PASSWORDS = b"ann:{SHA}" + b"A" * 27 + b"="
+
+
+def routed(name="web", host="shop.test", path="", **options):
+    service = a_service(name)
+    service.spec.endpoint_spec.routes.add(host=host, path=path, target_port=80, options=options)
+    return service
+
+
+def test_a_missing_login_service_is_refused_unless_the_route_had_it_before():
+    service = routed(forward_auth={"service": "login", "port": 80})
+    check_options(make_store(service).view, service.spec)
+
+    with pytest.raises(InvalidArgument, match="its login service login does not exist"):
+        check_options(make_store().view, service.spec)
+
+
+def test_only_a_redirect_that_comes_back_is_refused():
+    view = make_store(routed("old", "old.test", "/shop", redirect_to="https://shop.test")).view
+    for target in ("https://old.test/blog", "https://shop.test:8443"):
+        check_options(view, routed(redirect_to=target).spec)
+
+    for target in ("https://shop.test.", "https://old.test:443/shop"):
+        with pytest.raises(InvalidArgument, match="redirects to itself"):
+            check_options(view, routed(redirect_to=target).spec)
+
+
+@pytest.mark.parametrize(
+    ("secret", "reason"),
+    [("unknown", "not found"), ("junk", "not USER:HASH"), ("second", "at most 1 secrets")],
+)
+def test_a_password_file_must_be_usable_and_within_the_limit(monkeypatch, secret, reason):
+    monkeypatch.setattr(route_options, "PASSWORD_SECRETS_MAX", 1)
+    secrets = a_secret("first", PASSWORDS), a_secret("second", PASSWORDS), a_secret("junk", b"ann:plain")
+    view = make_store(*secrets, routed("other", "other.test", basic_auth="first")).view
+    check_passwords(view, routed(basic_auth="first").spec)
+
+    with pytest.raises(InvalidArgument, match=reason):
+        check_passwords(view, routed(basic_auth=secret).spec)
+
+
+def test_proxies_are_trusted_only_by_their_own_addresses():
+    check_proxies(pb.RouterConfig(proxy_protocol=True, trusted_proxies=["10.0.0.0/8"]))
+
+    with pytest.raises(InvalidArgument, match="needs a trusted proxy"):
+        check_proxies(pb.RouterConfig(proxy_protocol=True))
+    with pytest.raises(InvalidArgument, match="every client could claim any address"):
+        check_proxies(pb.RouterConfig(trusted_proxies=["::/0"]))
+
+
+@pytest.mark.parametrize(
+    ("label", "advice"),
+    [
+        ("Traefik.http.middlewares.a.BasicAuth.users", "the route option basic-auth"),
+        ("traefik.enable", "route"),
+    ],
+)
+def test_labels_of_traefik_protect_nothing(label, advice):
+    spec = routed().spec
+    spec.labels[label] = "x"
+
+    (warning,) = option_warnings(spec)
+
+    assert f"protect nothing: use {advice}" in warning
+
+
+def test_ways_around_a_routes_access_rules_are_named():
+    spec = routed(host="*.shop.test", allow=["10.0.0.0/8"]).spec
+    spec.endpoint_spec.routes.add(host="www.shop.test", target_port=80)
+    for protocol in (pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP):
+        spec.endpoint_spec.ports.add(target_port=80, protocol=protocol)
+
+    by_name, by_port = option_warnings(spec)
+
+    assert "do not apply to route www.shop.test" in by_name and "also publishes port 80" in by_port
