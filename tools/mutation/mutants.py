@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,8 +24,9 @@ _INERT_TYPES = ("name", "string", "newline", "trailer", "atom_expr", "simple_stm
 class Mutant:
     path: str
     line: int
-    is_in_function: bool
-    """Otherwise it is a constant, a default or a decorator: the import runs its line, and no test."""
+    function: frozenset[str]
+    """The names of the lines of its function. Empty for a constant, a default or a decorator: the import runs
+    its line, and no test."""
     line_name: str
     column: int
     operator: str
@@ -51,9 +53,12 @@ def mutants_of(path: str) -> Iterator[Mutant]:
     source = Path(path).read_text(encoding="utf-8")
     nodes = [node for node in ast_nodes(get_ast(source)) if not _is_inert(node)]
     names = line_names(path, source)
+    functions = _functions_by_line(source, names)
     for occurrence, statement in enumerate(deletions.statements(source)):
         line = statement.lineno
-        yield Mutant(path, line, True, names[line - 1], statement.col_offset, DELETION, occurrence, 0)
+        yield Mutant(
+            path, line, functions[line], names[line - 1], statement.col_offset, DELETION, occurrence, 0
+        )
     for name in plugins.operator_names():
         operator_class = plugins.get_operator(name)
         if operator_class.arguments():
@@ -66,8 +71,7 @@ def mutants_of(path: str) -> Iterator[Mutant]:
         )
         for occurrence, (node, variant, (line, column)) in enumerate(found):
             if not _is_declaration(node):
-                is_inside = _is_in_function(node)
-                yield Mutant(path, line, is_inside, names[line - 1], column, name, occurrence, variant)
+                yield Mutant(path, line, functions[line], names[line - 1], column, name, occurrence, variant)
 
 
 def sample(mutants: Iterable[Mutant], seed: int, size: int) -> list[Mutant]:
@@ -82,6 +86,16 @@ def sample(mutants: Iterable[Mutant], seed: int, size: int) -> list[Mutant]:
     return [min(by_place[place], key=lambda mutant: digest(seed, mutant.id)) for place in places]
 
 
+def _functions_by_line(source: str, names: Sequence[str]) -> Mapping[int, frozenset[str]]:
+    found: dict[int, frozenset[str]] = defaultdict(frozenset)
+    # Inner functions come later.
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            lines = range(node.body[0].lineno, (node.end_lineno or 0) + 1)
+            found |= dict.fromkeys(lines, frozenset(names[line - 1] for line in lines))
+    return found
+
+
 def _is_inert(node: Any) -> bool:
     """Whether no operator changes such a node. Most nodes are, and each would be shown to 200 operators."""
     return node.type in _INERT_TYPES or (node.type == "operator" and node.value in "()[]{}.,:=")
@@ -93,14 +107,6 @@ def _is_declaration(node: Any) -> bool:
     while node.parent is not None:
         before = node.get_previous_sibling()
         if before == "->" or (before == ":" and node.parent.type in ("annassign", "tfpdef")):
-            return True
-        node = node.parent
-    return False
-
-
-def _is_in_function(node: Any) -> bool:
-    while node.parent is not None:
-        if node.type == "suite" and node.parent.type == "funcdef":
             return True
         node = node.parent
     return False

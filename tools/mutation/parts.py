@@ -29,6 +29,27 @@ class Part:
         return _files("tests", [*self.tests, *(self.root_tests if os.geteuid() == 0 else ())], "test_*.py")
 
 
+_MANAGER_TESTS = (
+    "agent_rpc",
+    "backups",
+    "forwarded_calls",
+    "image_replicator",
+    "logbroker",
+    "reports",
+    "router_service",
+    "volume_marks",
+)
+_STORIES = (
+    "cluster/test_clock_steps",
+    "cluster/test_cluster_scenarios",
+    "cluster/test_engine_scenarios",
+    "cluster/test_partial_cuts",
+    "data/test_paths",
+    "data/test_volume_moves",
+    "services/test_following",
+    "services/test_rejections",
+    "services/test_stopping",
+)
 _KERNEL_TESTS = (
     "backend_change",
     "dns_fallback",
@@ -60,7 +81,16 @@ PARTS = {
     ),
     "execution": Part(
         sources=("agent", "manager/dispatcher", "network", "control"),
-        tests=("unit/agent", "unit/manager/dispatcher", "unit/network", "unit/control"),
+        tests=(
+            *(f"unit/{name}" for name in ("agent", "network", "control", "manager/dispatcher")),
+            # Their callers.
+            *(
+                f"unit/{name}"
+                for name in ("cli/commands", "dashboard", "engineapi", "stack", "node/host", "node/metrics")
+            ),
+            *(f"unit/manager/test_{name}.py" for name in _MANAGER_TESTS),
+            *(f"sim/stories/{name}.py" for name in _STORIES),
+        ),
         root_tests=[f"network/test_{name}.py" for name in _KERNEL_TESTS],
     ),
 }

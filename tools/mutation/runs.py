@@ -30,7 +30,6 @@ MEMORY_BYTES_MAX = 8 << 30
 SECONDS_FACTOR = 4
 """A mutant is taken to loop once its tests have used this many times their usual processor time."""
 START_SECONDS = 20
-UNREACHED_SECONDS = 0.1
 HANG_SECONDS = 900
 """For a run that neither works nor ends, as when a thread outlives the tests."""
 
@@ -83,14 +82,17 @@ def record(files: Sequence[str], sources: Sequence[str], jobs: int) -> list[Reco
 
 
 def choose(mutant: Mutant, tests: Sequence[RecordedTest], seconds: float) -> list[RecordedTest]:
-    """Returns the quickest tests that run the mutant's line, as many as fit into `seconds`."""
+    """Returns the quickest tests that run the mutant's line, and then its function, for `seconds` in all.
+
+    The line alone is not enough: Python 3.11 reports no lines of a coroutine after it has caught a timeout.
+    """
     in_file = [test for test in tests if mutant.path in test.lines]
-    on_line = [test for test in in_file if mutant.line_name in test.lines[mutant.path]]
-    if mutant.is_in_function and not on_line:
-        # Hardly a test can fail, unless the line is newer than the record or runs at the import.
-        seconds = min(seconds, UNREACHED_SECONDS)
+    in_function = [test for test in in_file if not mutant.function.isdisjoint(test.lines[mutant.path])]
     chosen = []
-    for test in sorted((mutant.is_in_function and on_line) or in_file, key=lambda test: test.seconds):
+    for test in sorted(
+        in_function or in_file,
+        key=lambda test: (mutant.line_name not in test.lines[mutant.path], test.seconds),
+    ):
         if seconds <= 0:
             break
         chosen.append(test)
@@ -112,6 +114,13 @@ class Copy:
 
     def catch(self, mutant: Mutant, tests: Sequence[RecordedTest]) -> str:
         """Returns the first of the tests that fails with the mutant; empty if all pass."""
+        # Importing all files takes longer than most tests do, and those beside the module mostly suffice.
+        folder = Path("tests/unit", *Path(mutant.path).parent.parts[1:])
+        near = [test for test in tests if Path(test.file).parent == folder]
+        far = [test for test in tests if Path(test.file).parent != folder]
+        return self._run_listed(mutant, near) or self._run_listed(mutant, far)
+
+    def _run_listed(self, mutant: Mutant, tests: Sequence[RecordedTest]) -> str:
         if not tests:
             return ""
         listed = self._directory / "chosen.json"
