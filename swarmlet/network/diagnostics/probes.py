@@ -121,7 +121,7 @@ async def echo(
             return None
         return address, len(packet) - start + family.header_bytes
 
-    return await _exchange(sock, packets, key_of)
+    return await _exchange(sock, packets, key_of, ROUNDS_SECONDS)
 
 
 async def ping(
@@ -162,7 +162,7 @@ async def resolve(
     def key_of(packet: bytes, _: str) -> int | None:
         return int.from_bytes(packet[:2], "big") if len(packet) > 2 else None
 
-    responses = await _exchange(sock, queries, key_of)
+    responses = await _exchange(sock, queries, key_of, ROUNDS_SECONDS)
     reported: dict[str, Sequence[str] | str] = {}
     for number, name in zip(ids, names, strict=True):
         packet = responses.answered.get(number)
@@ -209,7 +209,7 @@ async def _exchange(
     sock: socket.socket,
     packets: Mapping[K, Sequence[tuple[bytes, tuple[str, int]]]],
     key_of: Callable[[bytes, str], K | None],
-    waits_seconds: Sequence[float] = ROUNDS_SECONDS,
+    waits_seconds: Sequence[float],
 ) -> ProbeResponses[K]:
     """Sends the packets of each key in turn, one before each wait, until one is answered."""
     found = ProbeResponses[K]()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
@@ -38,6 +38,7 @@ class FakeOverlays:
     specs: Sequence[OverlaySpec] = ()
     keys: EncryptionKeys | None = None
     plugged: set[str] = field(default_factory=set)
+    data_path: tuple[IPv4Address | None, int] = (None, 1500)
     syncs: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def sync(
@@ -54,6 +55,12 @@ class FakeOverlays:
             raise OverlayFailed(self.refuses)
         self.specs = specs
         return Repairs(drift={"fdb": 1} if verify else {})
+
+    def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
+        self.data_path = source, mtu
+
+    async def mtu(self, spec: OverlaySpec) -> int:
+        return self.data_path[1] - 50
 
     async def compare(self, specs: Sequence[OverlaySpec]) -> dict[str, list[Difference]]:
         return {spec.network_id: [Difference("fdb", "no FDB entry")] for spec in specs}
@@ -123,6 +130,7 @@ class Node:
         *,
         without_encryption: str = "",
         remembered: EndpointTable | None = None,
+        **options: Any,
     ) -> KernelDataplane:
         for before in self.planes:
             await before.close()
@@ -137,6 +145,7 @@ class Node:
             plugins=self.directory / "plugins",
             standalone_changed=standalone_changed,
             without_encryption=without_encryption,
+            **options,
         )
         await found.start(remembered)
         self.planes.append(found)
