@@ -24,10 +24,10 @@ from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
-from swarmlet.network.sandbox import Sandbox, SandboxSpec
+from swarmlet.network.sandbox import Sandbox, SandboxSpec, _has_clients
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed
-from tests.network.namespace_hosts import can_make_namespaces, delete_namespaces, ip, ip_batch
+from tests.network.namespace_hosts import can_make_namespaces, delete_namespaces, ip, ip_batch, segment
 
 pytestmark = [
     pytest.mark.root,
@@ -198,3 +198,16 @@ async def test_a_closed_sandbox_holds_nothing_of_the_namespace(container: Path) 
                 await asyncio.sleep(0.05)
     finally:
         gc.enable()
+
+
+def test_only_a_connection_to_a_port_that_listens_is_a_client() -> None:
+    def story() -> list[bool]:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            found = [_has_clients()]
+            with socket.create_connection(server.getsockname()), server.accept()[0]:
+                found.append(_has_clients())
+                server.close()
+                return [*found, _has_clients()]
+
+    with segment("task") as made:
+        assert made.hosts["task"].run(story) == [False, True, False]

@@ -11,7 +11,7 @@ from typing import Any
 
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.link import ManagerLink
-from swarmlet.agent.task_store import FileTaskStore, TableMemory, TaskStore
+from swarmlet.agent.task_store import FileTaskStore, TaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
@@ -168,8 +168,9 @@ def make_agent(
     node_id: str = NODE_ID,
     network: ServiceProxy | None = None,
     journal: TaskStore | None = None,
-    tables: TableMemory | None = None,
+    **options: Any,
 ) -> Agent:
+    """`options` are further arguments of the agent."""
     return Agent(
         node_id=node_id,
         runtime=runtime,
@@ -180,7 +181,7 @@ def make_agent(
         boot_id="boot",
         address="127.0.0.1",
         journal=journal or FileTaskStore(state_dir / "tasks"),
-        tables=tables,
+        **options,
     )
 
 

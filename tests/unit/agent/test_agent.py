@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmlet.agent import agent as agents
-from swarmlet.agent import readiness
+from swarmlet.agent import readiness, taskmachine
 from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, NotLeader, Unavailable
 from swarmlet.network.table import EndpointTable
+from swarmlet.runtime.base import TaskFailed
 from swarmlet.util.task_set import run_to_completion
-from tests.builders import a_service, a_task
+from tests.builders import NOW, a_service, a_task
 from tests.sim.harness.world.clock import run_virtually
 from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime
 from tests.unit.agent.fakes import NODE_ID, TIMEOUT_SECONDS, FakeManager, an_agent, assigned
@@ -750,3 +753,239 @@ def test_clean_up_of_an_interrupted_call_delays_later_calls_and_the_stop_but_no_
 async def _never(_task_id: str) -> None:
     """As long as a task takes that does not heed its stop signal."""
     await asyncio.Event().wait()
+
+
+# ---- faults of the runtime and the network
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "error", "reason"),
+    [
+        (SimulatedController, "start", KeyError("defect"), "runtime failed: KeyError('defect')"),
+        (NoProxy, "expose", OSError("no port"), "cannot make the task reachable: no port"),
+    ],
+)
+async def test_an_unexpected_error_fails_its_task(tmp_path, monkeypatch, owner, method, error, reason):
+    monkeypatch.setattr(owner, method, AsyncMock(side_effect=error))
+    manager, task = FakeManager(), assigned()
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
+        manager.assign(task, complete=True)
+
+        assert (await manager.until_state(task, pb.TASK_STATE_FAILED)).err == reason
+
+
+async def test_a_task_that_cannot_be_stopped_is_killed_before_it_is_reported_as_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr(SimulatedController, "shutdown", AsyncMock(side_effect=Unavailable("no answer")))
+    manager, task = FakeManager(), assigned()
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, RUNNING)
+        manager.assign(_stopping(task))
+
+        assert (await manager.until_state(task, SHUTDOWN)).container_status.pid == 0
+
+
+async def test_a_failed_step_reports_its_last_lines_without_control_characters(tmp_path):
+    lines = ("first", *["x"] * (taskmachine.OUTPUT_LINES - 1), "\x1b[31mno such table\x07", "")
+    runtime = SimulatedRuntime(
+        "h", behaviour=lambda _: Behaviour(run_seconds=0, exit_code=1, log_lines=lines)
+    )
+    manager, step, replica = FakeManager(), assigned(), assigned()
+    step.one_off = pb.ONE_OFF_PRE_START
+
+    async with an_agent(manager, runtime, tmp_path):
+        manager.assign(step, replica, complete=True)
+
+        outputs = [(await manager.until_state(task, pb.TASK_STATE_FAILED)).output for task in (step, replica)]
+
+    assert outputs == ["x\n" * (taskmachine.OUTPUT_LINES - 2) + "no such table", ""]
+
+
+# ---- calls of the manager
+
+
+def _exec(task: pb.Task, **fields: object) -> pb.ManagerMessage:
+    return pb.ManagerMessage(call=pb.AgentCall(id="call", exec={"task_id": task.id, **fields}))
+
+
+async def _answers(manager: FakeManager) -> list[pb.AgentAnswer]:
+    await manager.until(
+        lambda: any(each.refusal or each.exec.HasField("exit_code") for each in manager.answers)
+    )
+    return manager.answers
+
+
+def _a_run() -> pb.Task:
+    task = assigned(pb.TASK_STATE_COMPLETE)
+    task.one_off = pb.ONE_OFF_RUN
+    return task
+
+
+def test_a_one_off_task_starts_only_for_its_client_who_gets_all_its_output(tmp_path):
+    async def story():
+        runtime = SimulatedRuntime(
+            "h", behaviour=lambda _: Behaviour(run_seconds=1, exit_code=3, log_lines=("hi",))
+        )
+        manager, task = FakeManager(), _a_run()
+        async with an_agent(manager, runtime, tmp_path):
+            manager.assign(task, complete=True)
+            await asyncio.sleep(60)
+            assert (runtime.starts, manager.statuses[task.id].wait_reason) == (
+                [],
+                "waits for its client to connect",
+            )
+
+            manager.say(_exec(task, start=True))
+
+            started, said, ended = (each.exec for each in await _answers(manager))
+        assert (started.started.task_id, said.stdout, ended.exit_code) == (task.id, b"hi\n", 3)
+
+    run_virtually(story)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_one_off_task_ends_with_its_clients_session_or_daemon(tmp_path, is_restarted):
+    manager, runtime, task = FakeManager(), SimulatedRuntime("h"), _a_run()
+
+    async with an_agent(manager, runtime, tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, pb.TASK_STATE_READY)
+        manager.say(_exec(task, start=True))
+        await manager.until_state(task, RUNNING)
+        if not is_restarted:
+            manager.hang_up()
+            await manager.until_state(task, SHUTDOWN)
+    if is_restarted:
+        async with an_agent(manager, runtime, tmp_path):
+            await manager.until_state(task, SHUTDOWN)
+
+    assert runtime.running_task_ids() == []
+
+
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [(_a_run(), "no such user"), (assigned(pb.TASK_STATE_READY), "the task does not wait for a client")],
+)
+async def test_a_client_learns_why_a_task_does_not_start_for_it(tmp_path, task, reason):
+    manager, runtime = (
+        FakeManager(),
+        SimulatedRuntime("h", behaviour=lambda _: Behaviour(fail_start="no such user")),
+    )
+
+    async with an_agent(manager, runtime, tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, pb.TASK_STATE_READY)
+        manager.say(_exec(task, start=True))
+
+        assert [each.refusal for each in await _answers(manager)] == [reason]
+
+
+@pytest.mark.parametrize(
+    ("error", "rest"),
+    [
+        (None, [{"exit_code": 0}]),
+        (TaskFailed("not found", exit_code=127), [{"stderr": b"not found\n"}, {"exit_code": 127}]),
+    ],
+)
+async def test_a_detached_command_ends_its_call_at_once(tmp_path, monkeypatch, error, rest):
+    monkeypatch.setattr(SimulatedController, "execute_detached", execute := AsyncMock(side_effect=error))
+    manager, task, spec = FakeManager(), assigned(), pb.ExecSpec(command=["sleep"], detach=True)
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, RUNNING)
+        manager.say(_exec(task, spec=spec))
+        await _answers(manager)
+
+    execute.assert_awaited_once_with(spec)
+    assert [each.exec for each in manager.answers[1:]] == [pb.ExecOutput(**each) for each in rest]
+
+
+async def test_a_call_of_a_newer_manager_is_refused(tmp_path):
+    manager = FakeManager()
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
+        manager.say(pb.ManagerMessage(call=pb.AgentCall(id="call")))
+
+        assert "does not support this" in (await _answers(manager))[0].refusal
+
+
+# ---- what the daemon gives and asks
+
+
+async def test_the_description_has_what_the_daemon_knows_of_the_node(tmp_path):
+    manager, infos, guest = FakeManager(), [], pb.Guest(endpoint_id="e1")
+    tls_info, departure, expiry = pb.TLSInfo(trust_root="root"), pb.Departure(), NOW + timedelta(days=1)
+    options = {
+        "tls_info": lambda: tls_info,
+        "certificate_dates": lambda: (NOW, expiry),
+        "standalone_containers": AsyncMock(return_value=[guest]),
+        "describe_network": lambda description: description.data_path.CopyFrom(pb.DataPath(interface="wg0")),
+        "is_reboot_required": lambda: True,
+        "on_session": infos.append,
+    }
+
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path, **options) as agent:
+        await manager.until(lambda: manager.heartbeats > 0)
+        agent.announce(departure)
+        manager.hang_up()
+        await manager.until(lambda: len(manager.hellos) == 2)
+
+    first, described = (hello.description for hello in manager.hellos)
+    assert (described.tls_info, list(described.guests), described.reboot_required) == (
+        tls_info,
+        [guest],
+        True,
+    )
+    assert described.certificate_starts_at.seconds == NOW.timestamp()
+    assert described.certificate_expires_at.seconds == expiry.timestamp()
+    assert (first.HasField("departure"), described.HasField("departure")) == (False, True)
+    assert described.data_path.interface == "wg0" and infos
+
+
+def test_an_agent_knows_for_how_long_it_has_had_no_session(tmp_path):
+    async def story():
+        manager = FakeManager()
+        manager.error = Unavailable("no manager answers")
+        async with an_agent(manager, SimulatedRuntime("h"), tmp_path) as agent:
+            await asyncio.sleep(100)
+            assert agent.cut_off_seconds == pytest.approx(100, abs=0.5)
+
+            manager.error = None
+            await asyncio.sleep(100)
+            assert agent.cut_off_seconds == 0
+
+    run_virtually(story)
+
+
+def test_an_agent_is_idle_once_its_tasks_have_ended_and_the_managers_know(tmp_path):
+    async def story():
+        manager, task, found = FakeManager(), assigned(), []
+        async with an_agent(manager, SimulatedRuntime("h"), tmp_path) as agent:
+            for tasks, manager.confirms_reports in (([task], True), ([_stopping(task)], False)):
+                manager.assign(*tasks, complete=True)
+                await asyncio.sleep(2)
+                found.append(agent.is_idle)
+            manager.confirms_reports = True
+            manager.hang_up()
+            await asyncio.sleep(5)
+            return [*found, agent.is_idle]
+
+    assert run_virtually(story) == [False, False, True]
+
+
+def test_the_daemon_can_report_its_node_as_not_ready_and_as_down(tmp_path):
+    async def story():
+        manager = FakeManager()
+        async with an_agent(manager, SimulatedRuntime("h"), tmp_path) as agent:
+            await manager.until(lambda: manager.heartbeats > 0)
+            agent.set_unavailable_reason("no overlays")
+            await manager.until(lambda: manager.reasons == ["no overlays"])
+            agent.set_unavailable_reason("")
+            await manager.until(lambda: len(manager.hellos) == 2)
+        await agent.report_down("it has left")
+        assert manager.reasons == ["no overlays", "it has left"]
+
+    run_virtually(story)

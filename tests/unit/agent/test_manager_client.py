@@ -1,15 +1,24 @@
 """How an agent finds the leader, does without it, and returns to it, on channels in memory."""
 
 import asyncio
+import errno
 import random
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 
-from swarmlet.agent.manager_client import STANDBY_SECONDS_MAX, ManagerClient
+from swarmlet.agent import manager_client
+from swarmlet.agent.manager_client import (
+    HANDSHAKE_SECONDS,
+    HANDSHAKE_TIMEOUT_SECONDS,
+    STANDBY_SECONDS_MAX,
+    UNREACHABLE_SECONDS,
+    ManagerClient,
+)
 from swarmlet.api import pb
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.util.task_set import cancel
 from tests.sim.harness.world.clock import run_virtually
 
@@ -24,12 +33,14 @@ class Managers:
         self.channels = []
         self.sessions = []
         """The addresses at which sessions began."""
+        self.calls = []
+        """The channels of the calls beside sessions."""
         self.answers_calls = asyncio.Event()
         self.link = ManagerClient(
-            [LEADER], channel=self._channel, rng=random.Random(1), known_otherwise=lambda: [FOLLOWER]
+            [LEADER], channel=self.channel, rng=random.Random(1), known_otherwise=lambda: [FOLLOWER]
         )
 
-    def _channel(self, address):
+    def channel(self, address):
         self.channels.append(Channel(self, address))
         return self.channels[-1]
 
@@ -88,7 +99,11 @@ class Channel:
         return lambda: SessionCall(self)
 
     def unary_unary(self, *_, **__):
-        return lambda *_, **__: self.managers.answers_calls.wait()
+        async def call(*_, **__):
+            self.managers.calls.append(self)
+            await self.managers.answers_calls.wait()
+
+        return call
 
     stream_unary = unary_unary
 
@@ -148,3 +163,95 @@ def test_the_return_to_the_leader_waits_for_the_end_of_calls_beside_the_session(
         assert managers.sessions == [LEADER, FOLLOWER, LEADER]
 
     run(story)
+
+
+def test_a_fallback_is_also_the_way_of_calls_until_the_leader_answers_again(run):
+    async def story(managers):
+        managers.answers_calls.set()
+        await managers.relayed()
+        await managers.link.call_hook(pb.HookCall())
+        assert managers.calls[-1].address == managers.link.session_channel.address == FOLLOWER
+
+        managers.silent.clear()
+        await asyncio.sleep(STANDBY_SECONDS_MAX + 2)
+        await managers.link.call_hook(pb.HookCall())
+        assert managers.calls[-1].address == managers.link.session_channel.address == LEADER
+
+    run(story)
+
+
+def test_calls_share_a_channel_until_its_certificate_may_be_old(run):
+    async def story(managers):
+        managers.answers_calls.set()
+        for seconds in (0, manager_client.CHANNEL_SECONDS_MAX - 1, 2):
+            await asyncio.sleep(seconds)
+            await managers.link.call_hook(pb.HookCall())
+        await asyncio.sleep(1)
+
+        first, second, third = managers.calls
+        assert first is second and first.is_closed and not third.is_closed
+
+    run(story)
+
+
+@pytest.mark.parametrize(("error", "address"), [(None, LEADER), (OSError("no route"), FOLLOWER)])
+def test_the_calls_of_a_relayed_session_go_to_the_leader_if_it_can_be_reached(monkeypatch, error, address):
+    monkeypatch.setattr(
+        manager_client, "connected", tried := AsyncMock(return_value=nullcontext(), side_effect=error)
+    )
+
+    async def story():
+        managers = Managers()
+        managers.answers_calls.set()
+        managers.link = ManagerClient([FOLLOWER], channel=managers.channel, rng=random.Random(1))
+        async with managers.with_agent():
+            await asyncio.sleep(1)
+            for _ in range(2):
+                await managers.link.call_hook(pb.HookCall())
+        return [channel.address for channel in managers.calls]
+
+    assert (run_virtually(story), tried.await_count) == ([address] * 2, 1)
+
+
+async def test_without_a_session_there_is_no_way_for_calls_and_without_an_address_no_session():
+    link = ManagerClient([], channel=Managers().channel, rng=random.Random(1))
+
+    assert (link.transport, link.session_channel) == ("", None)
+    with pytest.raises(Unavailable, match="no session"):
+        await link.call_hook(pb.HookCall())
+    with pytest.raises(Unavailable, match="no manager's address"):
+        await link.session().__aenter__()
+
+
+def with_stream(dial):
+    return ManagerClient(
+        [LEADER], channel=Managers().channel, rng=random.Random(1), dial=dial, prefers_stream=True
+    )
+
+
+def test_a_busy_manager_gets_more_time_for_each_handshake():
+    async def story():
+        link, clock, waits = with_stream(lambda *_: asyncio.Future()), asyncio.get_running_loop().time, []
+        for _ in range(6):
+            began = clock()
+            with pytest.raises(Unavailable, match="is too busy"):
+                await link.session().__aenter__()
+            waits.append(clock() - began)
+        return waits
+
+    expected = [min(HANDSHAKE_SECONDS * 2**attempt, HANDSHAKE_TIMEOUT_SECONDS) for attempt in range(6)]
+    assert run_virtually(story) == pytest.approx(expected, abs=0.1)
+
+
+def test_a_manager_whose_stream_cannot_be_reached_is_next_asked_by_grpc_unless_that_is_long_ago():
+    async def story():
+        link = with_stream(AsyncMock(side_effect=OSError(errno.EHOSTUNREACH, "no route")))
+        for seconds in (UNREACHABLE_SECONDS + 1, UNREACHABLE_SECONDS - 1):
+            with pytest.raises(Unavailable, match="does not answer"):
+                await link.session().__aenter__()
+            await asyncio.sleep(seconds)
+        async with link.session():
+            assert link.transport == "grpc"
+        await link.close()
+
+    run_virtually(story)

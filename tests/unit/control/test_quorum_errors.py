@@ -3,7 +3,8 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control.quorum_errors import QuorumLost, no_leader
+from swarmlet.api.wire import ELECTION_TICKS_MAX, TICK_NS
+from swarmlet.control.quorum_errors import QuorumLost, describe_offset, election_timeout_advice, no_leader
 from swarmlet.node.manager.membership import left_behind_warning
 from swarmlet.node.manager.quorum_warnings import manager_leave_warning
 from swarmlet.store.tables import Tables
@@ -45,3 +46,35 @@ def test_the_error_has_the_cause_and_the_clock(cause, words):
     said = no_leader(alone("abc", "b", cause), Tables(), is_uncertain=False).message
 
     assert words in said and "the clock of a shows 1970-01-01 00:01 UTC" in said
+
+
+@pytest.mark.parametrize(
+    ("members", "lost", "remedy"),
+    [
+        ("ab", "b", "bring it back, or, if it is lost"),
+        ("abc", "bc", "bring one of them back, or, if they are lost"),
+        ("abcde", "bcde", "bring 2 of them back, or, if they are lost"),
+        ("abc", "b", "the others are enough to elect a leader"),
+    ],
+)
+def test_the_error_says_how_many_managers_have_to_come_back_and_where_to_force_it(members, lost, remedy):
+    raft = alone(members, "")
+    raft.lost = dict.fromkeys(lost, 20.0)
+
+    said = no_leader(raft, Tables(), is_uncertain=False, is_told_elsewhere=True).message
+
+    assert remedy in said
+    assert ('--force-new-cluster" on manager a' in said) == remedy.startswith("bring")
+
+
+@pytest.mark.parametrize(("seconds", "advice"), [(1, "5s"), (4, "8s")])
+def test_a_longer_election_timeout_is_advised_as_long_as_there_is_one(seconds, advice):
+    longest = ELECTION_TICKS_MAX * TICK_NS / 1e9
+
+    assert election_timeout_advice(seconds).endswith(f'--election-timeout {advice}"')
+    assert election_timeout_advice(longest - 1).endswith(f' {longest:g}s"')
+    assert election_timeout_advice(longest) == ""
+
+
+def test_a_clock_that_is_measured_a_second_short_is_described_by_the_round_number():
+    assert [describe_offset(each) for each in (299, -299)] == ["5 min ahead of", "5 min behind"]

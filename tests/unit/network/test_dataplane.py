@@ -2,14 +2,37 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from ipaddress import IPv4Address
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.networks import DATA_PATH_IGNORED
+from swarmlet.network import dataplane, reconciler
+from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dataplane import UNTOLD
+from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.path_probes import PathProbes
 from swarmlet.network.traffic import AtAddress, Traffic
-from tests.unit.network.overlaynode import ADDRESS, Node, damaged, make_table, node
+from tests.unit.network.endpoints import make_network
+from tests.unit.network.overlay.test_data_path import ADDRESS as ON_TUNNEL
+from tests.unit.network.overlay.test_data_path import TUNNEL, Host, host
+from tests.unit.network.overlaynode import (
+    ADDRESS,
+    Damaged,
+    FakePorts,
+    Node,
+    damaged,
+    joined,
+    make_table,
+    node,
+    until,
+)
 
-__all__ = ["node"]
+__all__ = ["host", "node"]
 
 
 async def test_traffic_is_that_of_ports_and_of_the_containers_calls(
@@ -54,3 +77,87 @@ async def test_an_examination_tells_what_the_kernel_refuses(node: Node) -> None:
     report = await plane.diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
     assert list(report.errors) == ["no memory for network n1"]
+
+
+async def test_overlays_and_containers_follow_the_data_path(
+    node: Node, host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dataplane, "DATA_PATH_SECONDS", 0.001)
+    monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
+    monkeypatch.setattr(reconciler, "is_sandbox", lambda path: True)
+    monkeypatch.setattr(reconciler, "set_mtus", set_mtus := Mock())
+    await joined(node, monkeypatch, Damaged)
+    plane = await node.plane(changed := Mock(), data_path="wg0")
+    description = pb.NodeDescription()
+
+    plane.describe(description)
+    await plane.apply(make_table())
+    assert description.data_path == pb.DataPath(addr=str(ON_TUNNEL), interface="wg0")
+    assert node.overlays.data_path == (ON_TUNNEL, 1420)
+
+    changed.reset_mock()
+    host.link = replace(TUNNEL, mtu=1300)
+    await until(lambda: set_mtus.called)
+    await plane.diagnose(pb.NetworkExamination(network_ids=["n1"]))
+
+    set_mtus.assert_called_once_with(node.directory / "sandbox", {mac_of(ADDRESS.ip): 1250})
+    assert changed.called
+
+
+async def test_a_data_path_that_is_away_or_that_the_managers_ignore_is_an_error(
+    node: Node, host: Host
+) -> None:
+    plane, table = await node.plane(data_path="wg0"), make_table()
+    assert plane.errors() == []
+
+    await plane.apply(table)
+    assert plane.errors() == [DATA_PATH_IGNORED]
+
+    await plane.apply(replace(table, nodes={"here": pb.NodeAddress(node_id="here", address=str(ON_TUNNEL))}))
+    assert plane.errors() == []
+
+    host.link = None
+    (error,) = (await node.plane(data_path="wg0")).errors()
+    assert "wg0 does not exist" in error
+
+
+async def test_a_new_daemon_takes_over_the_tasks_containers(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await damaged(node, monkeypatch)
+    monkeypatch.setattr(dataplane, "is_sandbox", lambda path: True)
+    monkeypatch.setattr(Damaged, "repair_names", repair := AsyncMock())
+
+    plane = await node.plane()
+
+    assert plane.task_addresses() == {("n1", str(ADDRESS.ip))}
+    assert await plane.traffic() == {}
+    await until(lambda: bool(list(plane._sandboxes.opened())))
+    await plane.repair_names()
+    repair.assert_awaited_once()
+
+
+@pytest.mark.parametrize(("is_ingress", "source"), [(False, ADDRESS.ip), (True, IPv4Address("10.0.1.201"))])
+async def test_paths_are_probed_from_the_nodes_own_address_or_else_from_a_container(
+    node: Node, monkeypatch: pytest.MonkeyPatch, is_ingress: bool, source: IPv4Address
+) -> None:
+    paths = [NodePath("there")]
+    assert await (await node.plane()).probe_paths(paths) == {}
+    plane, table = await damaged(node, monkeypatch), make_table()
+    table.nodes["here"].ingress_address = "10.0.1.201/24"
+    await plane.apply(replace(table, networks={"n1": make_network(ingress=is_ingress)}))
+    monkeypatch.setattr(PathProbes, "probe", probe := AsyncMock(return_value={paths[0]: True}))
+    monkeypatch.setattr(FakePorts, "namespace", Mock())
+
+    assert await plane.probe_paths(paths) == {paths[0]: True}
+
+    assert {of: each.address for of, each in probe.await_args.args[1].items()} == {"n1": source}
+
+
+async def test_the_spec_of_the_ipam_driver_goes_when_the_node_leaves(node: Node, tmp_path: Path) -> None:
+    plane = await node.plane(plugin_specs=tmp_path / "specs")
+    assert plane.has_ipam and list((tmp_path / "specs").iterdir())
+
+    await plane.clear()
+
+    assert not list((tmp_path / "specs").iterdir())

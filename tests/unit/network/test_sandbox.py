@@ -1,19 +1,22 @@
-"""What one container's namespace keeps when the table changes."""
+"""What one container's namespace gets, what it keeps when the table changes, and how it is let go."""
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.network import sandbox
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.network.overlaynode import Container
 
 NODES = [IPv4Address("10.0.1.201"), IPv4Address("10.0.1.202")]
@@ -57,3 +60,96 @@ async def test_clients_stay_connected_when_their_port_no_longer_preserves_addres
     await task.sync(SandboxSpec, verify=False)
 
     assert paths.present == NODES
+
+
+class Parts:
+    """A sandbox whose namespace, balancer and resolver are mocks."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.namespace = Mock(run=AsyncMock(side_effect=lambda work: work()))
+        self.balancer = Mock(sync=Mock(return_value=0), traffic=dict)
+        self.names = Mock(open=AsyncMock(), close=AsyncMock(), repair=Mock(return_value=False))
+        monkeypatch.setattr(sandbox, "is_sandbox", lambda path: True)
+        monkeypatch.setattr(sandbox, "Namespace", lambda path: self.namespace)
+        monkeypatch.setattr(sandbox, "ContainerNames", lambda *_, **__: self.names)
+        self.sandbox = Sandbox(
+            Path("task"),
+            make_balancer=lambda: self.balancer,
+            responder=Mock(),
+            upstream=Mock(),
+            nameservers=tuple,
+        )
+
+    def are_closed(self) -> bool:
+        closers = self.names.close, self.names.release, self.balancer.close, self.namespace.close
+        return all(each.call_count == 1 for each in closers) and not self.sandbox.is_open
+
+
+@pytest.fixture
+def parts(monkeypatch: pytest.MonkeyPatch) -> Parts:
+    return Parts(monkeypatch)
+
+
+async def test_a_sandbox_that_cannot_be_opened_keeps_nothing_that_would_keep_its_namespace_alive(
+    parts: Parts,
+) -> None:
+    parts.names.open.side_effect = FailedPrecondition("no nftables")
+
+    with pytest.raises(FailedPrecondition):
+        await parts.sandbox.open()
+
+    assert parts.are_closed()
+    assert await parts.sandbox.sync(SandboxSpec, verify=True) == {}
+
+
+def test_a_namespace_that_never_appears_is_not_waited_for_for_ever(
+    parts: Parts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sandbox, "is_sandbox", lambda path: False)
+    monkeypatch.setattr(sandbox, "APPEAR_TIMEOUT_SECONDS", 0.1)
+
+    with pytest.raises(NotFound, match="made no network namespace"):
+        run_virtually(parts.sandbox.open)
+
+
+@pytest.mark.parametrize("is_cleared", [False, True])
+async def test_the_kernels_tables_stay_unless_the_container_leaves_the_cluster(
+    parts: Parts, is_cleared: bool
+) -> None:
+    await parts.sandbox.open()
+    await parts.sandbox.open()
+
+    await (parts.sandbox.clear if is_cleared else parts.sandbox.close)()
+
+    assert parts.are_closed() and parts.names.open.await_count == 1
+    assert parts.balancer.remove.called == parts.names.clear.called == is_cleared
+
+
+async def test_ipv6_clients_get_ways_back_from_when_a_port_asks_for_them(
+    parts: Parts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sandbox, "ingress_filter", Mock)
+    for name, repaired in (("ReturnPaths", 1), ("Ipv6ReturnPaths", 2)):
+        monkeypatch.setattr(sandbox, name, Mock(**{"return_value.sync.return_value": repaired}))
+    await parts.sandbox.open()
+
+    async def repaired_paths(preserves_ipv6: bool) -> int:
+        spec = SandboxSpec((), IPv4Interface("10.0.1.9/24"), NODES, preserves_ipv6=preserves_ipv6)
+        return (await parts.sandbox.sync(lambda: spec, verify=True))["return_path"]
+
+    assert [await repaired_paths(each) for each in (False, True, False)] == [1, 3, 3]
+
+
+@pytest.mark.parametrize(("client_seconds", "waited"), [(0, 0.1), (1, 1.1), (60, 5)])
+def test_a_server_is_waited_for_until_it_has_had_no_client_for_a_moment(
+    parts: Parts, monkeypatch: pytest.MonkeyPatch, client_seconds: float, waited: float
+) -> None:
+    async def story() -> float:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        monkeypatch.setattr(sandbox, "_has_clients", lambda: clock() - began < client_seconds)
+        parts.sandbox._namespace = parts.namespace
+        await parts.sandbox.wait_for_connections(began + 5)
+        return clock() - began
+
+    assert run_virtually(story) == pytest.approx(waited, abs=0.05)

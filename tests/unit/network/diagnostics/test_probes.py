@@ -6,9 +6,6 @@ import random
 import socket
 from ipaddress import IPv4Address
 
-import pytest
-from dnslib import RCODE, RR, DNSRecord
-
 from swarmlet.network.diagnostics import probes
 from tests.unit.network.icmp import (
     ANSWERS,
@@ -40,7 +37,7 @@ async def test_a_target_answers_at_any_of_its_addresses_and_to_either_kind_of_re
 
 
 async def test_an_echo_is_answered_for_each_size_and_nobody_waits_after_the_last_answer(monkeypatch):
-    monkeypatch.setattr(probes._exchange, "__defaults__", ([3600],))
+    monkeypatch.setattr(probes, "ROUNDS_SECONDS", [3600])
     requested = [(A, probes.ECHO_BYTES_MIN), (A, 1450), (B, 1450)]
 
     with IcmpSocket({str(A): ANSWERS, str(B): ANSWERS}) as sock:
@@ -65,40 +62,3 @@ async def test_a_host_that_accepts_or_refuses_a_connection_answers(monkeypatch):
         # The kernel drops further requests while the only place in the backlog is taken.
         monkeypatch.setattr(probes, "CONNECT_TIMEOUT_SECONDS", 0.01)
         assert await answers(accepts) is False
-
-
-class Resolver(asyncio.DatagramProtocol):
-    def connection_made(self, transport):
-        self.transport = transport
-
-    def datagram_received(self, data, sender):
-        query = DNSRecord.parse(data)
-        name, reply = str(query.q.qname), query.reply()
-        reply.header.rcode = {"gone.": RCODE.NXDOMAIN, "broken.": RCODE.SERVFAIL}.get(name, RCODE.NOERROR)
-        if name == "web.":
-            reply.add_answer(*RR.fromZone("web. 1 A 10.0.1.3\nweb. 1 A 10.0.1.2\nweb. 1 TXT x"))
-        if name != "silent.":
-            self.transport.sendto(data[:5] if name == "garbled." else reply.pack(), sender)
-
-
-@pytest.fixture
-async def resolver(monkeypatch):
-    loop = asyncio.get_running_loop()
-    transport, _ = await loop.create_datagram_endpoint(Resolver, local_addr=("127.0.0.1", 0))
-    monkeypatch.setattr(probes, "_DNS_PORT", transport.get_extra_info("sockname")[1])
-    monkeypatch.setattr(probes._exchange, "__defaults__", ([0.001] * 20,))
-    yield "127.0.0.1"
-    transport.close()
-
-
-async def test_each_name_gets_its_addresses_or_the_reason_why_none_came(resolver):
-    expected = {
-        "web": ["10.0.1.2", "10.0.1.3"],
-        "gone": [],
-        "broken": "the resolver says SERVFAIL",
-        "garbled": "an unreadable answer",
-        "silent": "no answer",
-    }
-
-    with probes.dns_socket() as sock:
-        assert await probes.resolve(sock, resolver, list(expected), random.Random(1)) == expected
