@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 import subprocess
 from ipaddress import IPv4Address
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -82,6 +84,24 @@ async def test_an_encrypted_network_that_cannot_encrypt_sends_nothing() -> None:
 
         found = await made.nodes["one"].overlays.compare([made.spec("one", encrypted=True)])
         assert {each.kind for each in found[NETWORK]} == {"xfrm_state"}
+
+
+@pytest.mark.skipif(has_esp(), reason="this kernel has ESP")
+async def test_an_encrypted_network_is_shut_off_or_not_made_while_its_policies_cannot_be_written() -> None:
+    async with cluster(A, B) as made:
+        one = made.nodes["one"]
+        spec = made.spec("one", encrypted=True)
+        with pytest.raises(OverlayFailed, match="adding the key"):
+            await one.overlays.sync([spec], underlay=IPv4Address(one.host.address), keys=KEYS)
+        one.overlays._encryption.require = Mock(side_effect=OverlayFailed("no policies"))
+
+        with pytest.raises(OverlayFailed, match="no policies"):
+            await one.overlays.sync([spec], underlay=IPv4Address(one.host.address), keys=KEYS)
+        with pytest.raises(OverlayFailed, match="need the node's own address"):
+            await made.sync("two", encrypted=True)
+
+        assert {name: is_up for name, is_up, *_ in one.tables()["links"]}["vxlan0"] is False
+        assert not Path("/run/netns", made.nodes["two"].namespace).exists()
 
 
 def _listen() -> socket.socket:

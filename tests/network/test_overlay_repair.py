@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
 
 from swarmlet.network.netlink.namespaces import Namespace
-from swarmlet.network.overlay_spec import Repairs
+from swarmlet.network.overlay.data_path import NO_ADDRESS
+from swarmlet.network.overlay_spec import OverlayFailed, Repairs
 from tests.network.namespace_hosts import can_make_namespaces, ip
 from tests.network.overlaying import (
     NETWORK,
@@ -163,3 +165,43 @@ async def test_any_damage_is_repaired_to_exactly_what_was(pair: Cluster) -> None
         assert (seed, one.tables()) == (seed, desired)
         assert await pair.sync("one") == Repairs()
         assert reaches(pair, A, B, C)
+
+
+async def test_containers_keep_their_interfaces_when_the_data_path_changes(bare: Cluster) -> None:
+    one = bare.nodes["one"]
+    one.overlays.use_data_path(NO_ADDRESS, 1420)
+    await bare.start()
+    (away,) = one.tables()["vxlan"]
+
+    one.overlays.use_data_path(IPv4Address(one.host.address), 1420)
+    await bare.sync("one", verify=False)
+
+    assert [away["local"], one.tables()["vxlan"][0]["local"]] == [str(NO_ADDRESS), one.host.address]
+    assert reaches(bare, A, B)
+    assert await one.overlays.mtu(bare.spec("one")) == 1370
+
+
+async def test_networks_that_have_the_id_of_another_fail_and_leave_it_alone(pair: Cluster) -> None:
+    specs = [pair.spec("one"), *(pair.spec("one", network_id=name) for name in ("second", "third"))]
+    overlays = pair.nodes["one"].overlays
+
+    with pytest.raises(OverlayFailed, match=f"second: network {NETWORK} has VNI {VNI}.*and 1 more networks"):
+        await overlays.sync(specs)
+
+    found = await overlays.compare(specs[:2])
+    assert {name: [each.kind for each in some] for name, some in found.items()} == {
+        NETWORK: [],
+        "second": ["namespace"],
+    }
+    assert reaches(pair, A, B)
+
+
+async def test_a_container_can_join_a_network_whose_bridge_was_just_deleted(bare: Cluster) -> None:
+    for name in bare.nodes:
+        await bare.sync(name)
+    bare.nodes["one"].run("ip", "link", "del", "br0")
+
+    for each in (A, B):
+        await bare.nodes[each.node].start(each)
+
+    assert reaches(bare, A, B)

@@ -237,3 +237,15 @@ def test_only_what_changed_is_read_again() -> None:
     assert same == first
     assert all(one is other for one, other in zip(same[0].active, first[0].active, strict=True))
     assert other[0].active == (IPv4Address("10.0.1.6"),)
+
+
+def test_a_task_answers_at_its_services_target_ports_also_before_the_table_has_it() -> None:
+    service = make_service(make_endpoint("t1", "here", "10.0.1.5"))
+    service.ports.add(published_port=80, target_port=8000)
+    desired = read(make_table(service, ingress=True))
+    known, new = IPv4Address("10.0.1.5"), IPv4Address("10.0.1.9")
+
+    (port,) = desired.target_ports(known, "")
+
+    assert 8000 in port and desired.target_ports(new, "s1") == {port}
+    assert desired.target_ports(new, "") == desired.target_ports(known, "other") == frozenset()

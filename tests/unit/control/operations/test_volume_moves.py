@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.control.operations.volume_moves import move_volume
-from tests.builders import GIB, a_service, a_task
+from tests.builders import GIB, a_node, a_service, a_task
 from tests.unit.control.volumes import a_database, desk_with
 
 
@@ -56,6 +56,23 @@ async def test_refused_move_changes_nothing(objects, nodes, reason):
         await move(desk, nodes)
 
     assert desk.store.view.all_objects() == before
+
+
+@pytest.mark.parametrize(
+    ("request_", "reason"),
+    [
+        ({"operation_id": ""}, "needs an operation id"),
+        ({"cancel": True}, "volume data is not being moved"),
+        ({"node": "a"}, "volume data is on a already"),
+        ({"node": "down"}, "node down is down: a move needs both nodes"),
+    ],
+)
+async def test_a_request_that_can_move_nothing_is_refused(request_, reason):
+    desk = desk_with(a_node("down", state=pb.NODE_STATE_DOWN))
+    request = pb.MoveVolumeRequest(**{"operation_id": "1", "name": "data", "node": "b", **request_})
+
+    with pytest.raises(SwarmletError, match=reason):
+        await anext(move_volume(desk.store, Nodes(), request, own_id="a"))
 
 
 async def test_a_move_is_refused_if_its_target_was_drained_while_the_nodes_were_asked():

@@ -13,7 +13,8 @@ from swarmlet.api.errors import (
     PermissionDenied,
 )
 from swarmlet.api.ids import ID_LENGTH
-from swarmlet.api.networks import PREDEFINED_LABEL, is_encrypted
+from swarmlet.api.networks import PREDEFINED_LABEL, VXLAN_IDS_OPTION, is_encrypted
+from swarmlet.control.validation.network_spec import CONFIGS_MAX
 from tests.builders import a_cluster, a_network, a_node, a_service, a_task
 from tests.unit.control.fakes import Desk, a_spec, make_desk
 
@@ -408,3 +409,19 @@ async def test_tasks_do_not_get_one_address_on_a_lan_in_silence(node_level, subn
         await desk.control.create_service(pb.CreateServiceRequest(spec=service))
     ).warnings == response.warnings
     assert desk.store.view.networks.get(response.network_id).node_feature_level == needed_level
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"labels": {PREDEFINED_LABEL: "true"}}, "cannot be applied by users"),
+        ({"scope": "local"}, 'invalid scope "local"'),
+        ({"driver_configuration": {"options": {VXLAN_IDS_OPTION: str(1 << 24)}}}, "invalid vxlan id"),
+        ({"driver_configuration": {"options": {VXLAN_IDS_OPTION: "1,2"}}}, "invalid vxlan id"),
+        ({"ipam_options": {"driver": {"name": "weave"}}}, "lookup of plugin weave"),
+        ({"ipam_options": {"configs": [{}] * (CONFIGS_MAX + 1)}}, f"more than {CONFIGS_MAX} subnets"),
+    ],
+)
+async def test_a_setting_that_no_overlay_could_have_is_refused(fields: dict[str, object], error: str) -> None:
+    with pytest.raises((InvalidArgument, PermissionDenied), match=error):
+        await create(make_desk(), a_network_spec(**fields))  # type: ignore[arg-type]

@@ -458,3 +458,28 @@ def test_a_global_service_is_accepted() -> None:
     getattr(spec.mode, "global").SetInParent()
 
     validate_service_spec(spec)
+
+
+def with_resources(**fields: object) -> Callable[[pb.ServiceSpec], object]:
+    return lambda spec: spec.task_template.resources.MergeFrom(pb.ResourceRequirements(**fields))
+
+
+def test_swap_needs_a_memory_limit_and_values_that_the_kernel_takes() -> None:
+    limited = {"limits": {"memory_bytes": 64 * MIB}}
+    for swappiness in (-1, 100):
+        spec = a_valid_spec()
+        with_resources(**limited, swap_bytes=-1, memory_swappiness=swappiness)(spec)
+        validate_service_spec(spec)
+
+    assert "no memory-limit was set" in refusal(with_resources(swap_bytes=0))
+    assert "invalid memory swap -2" in refusal(with_resources(**limited, swap_bytes=-2))
+    for swappiness in (-2, 101):
+        assert "invalid memory swappiness" in refusal(with_resources(memory_swappiness=swappiness))
+
+
+def test_a_secret_cannot_be_writable() -> None:
+    file = {"name": "key", "writable": True}
+
+    assert "only configs can" in refusal(
+        lambda spec: container(spec).secrets.add(secret_id="s", secret_name="key", file=file)
+    )

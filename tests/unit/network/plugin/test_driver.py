@@ -357,3 +357,32 @@ async def test_a_guest_that_leaves_before_its_names_are_set_up_is_left_without_t
     has_left.set()
 
     await until(lambda: cleared == [False, True])
+
+
+async def test_with_the_daemons_ipam_no_two_guests_get_one_address(node: Node) -> None:
+    plane = await node.plane()
+    await plane.apply(guest_table())
+    options = {networks.ENGINE_NETWORK_OPTION: "n1", networks.ENGINE_IPAM_OPTION: ""}
+    await plane.driver.network_created("engine1", options)
+    address = IPv4Interface(await plane.driver.choose_address("n1", ipv6=False))
+    for _ in range(2):
+        await plane.driver.attach("engine1", "e1", address, {})
+
+    with pytest.raises(SwarmletError, match=f"address {address.ip} on network front is already in use"):
+        await plane.driver.attach("engine1", "e2", address, {})
+
+    other = IPv4Interface(await plane.driver.choose_address("n1", ipv6=False))
+    await plane.driver.attach("engine1", "e2", other, {})
+    assert plane.driver.addresses_in_use() == {("n1", str(address)), ("n1", str(other))}
+
+
+async def test_a_network_that_the_engine_has_removed_is_forgotten(node: Node) -> None:
+    plane = await node.plane(changed := Mock())
+    await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
+    changed.reset_mock()
+
+    await plane.driver.network_removed("engine1")
+
+    assert changed.called
+    with pytest.raises(NotFound, match="no cluster network is known"):
+        await plane.driver.attach("engine1", "e1", ADDRESS, OPTIONS)

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition, NotFound
-from swarmlet.network.plugin.server import DockerPlugin
+from swarmlet.network.plugin.server import IPAM_DRIVER, DockerPlugin
 
 ENDPOINT = {
     "NetworkID": "n1",
@@ -57,6 +57,14 @@ class Host:
 
     async def detach(self, endpoint: str) -> None:
         self.calls.append(("detach", endpoint))
+
+    async def choose_address(self, network_id: str, *, ipv6: bool) -> str:
+        if network_id != "abc":
+            raise OSError("disk full")
+        return "fd00::5/64" if ipv6 else "10.9.1.5/24"
+
+    async def address_released(self, network_id: str, ip: str) -> None:
+        self.calls.append(("released", network_id, ip))
 
 
 class Engine:
@@ -234,3 +242,44 @@ async def test_a_successor_takes_the_socket_over(tmp_path: Path) -> None:
 
     assert await Engine(tmp_path / "swarmlet.sock", Host()).post("Plugin.Activate", b"")
     await second.close()
+
+
+@pytest.fixture
+async def ipam(tmp_path: Path) -> AsyncIterator[Engine]:
+    host = Host()
+    plugin = DockerPlugin(host, name="ipam", kind=IPAM_DRIVER, directory=tmp_path)
+    await plugin.start()
+    yield Engine(tmp_path / "ipam.sock", host)
+    await plugin.close()
+
+
+@pytest.mark.parametrize(
+    ("subnet", "chosen", "own"),
+    [("10.9.1.0/24", "10.9.1.5/24", "10.9.1.1"), ("fd00::/64", "fd00::5/64", "fd00::1")],
+)
+async def test_the_daemon_chooses_an_address_unless_the_engine_names_one(
+    ipam: Engine, subnet: str, chosen: str, own: str
+) -> None:
+    pool = await ipam.call("IpamDriver.RequestPool", {"Pool": subnet, "Options": {"swarmlet.network": "abc"}})
+    named = {"PoolID": pool["PoolID"], "Address": own}
+
+    assert pool["Pool"] == subnet
+    assert await ipam.call("IpamDriver.RequestAddress", {**named, "Address": ""}) == {"Address": chosen}
+    assert await ipam.call("IpamDriver.RequestAddress", named) == {"Address": f"{own}/{subnet[-2:]}"}
+    assert await ipam.call("IpamDriver.ReleaseAddress", named) == {}
+    assert ipam.host.calls == [("released", "abc", own)]
+
+
+async def test_the_ipam_driver_names_its_errors_as_the_engine_expects(ipam: Engine) -> None:
+    foreign = await ipam.call("IpamDriver.RequestPool", {"Pool": "10.9.1.0/24", "Options": None})
+    failed = await ipam.call("IpamDriver.RequestAddress", {"PoolID": "other/10.9.1.0/24"})
+
+    assert foreign == {"Error": "this IPAM driver is only for the networks of the swarm"}
+    assert failed == {"Error": "swarmlet: disk full"}
+
+
+async def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+
+    with pytest.raises(FailedPrecondition, match=r"cannot serve the engine's plugins in .*file/plugins"):
+        await DockerPlugin(Host(), name="swarmlet", directory=tmp_path / "file/plugins").start()

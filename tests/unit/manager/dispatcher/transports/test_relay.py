@@ -20,7 +20,7 @@ from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import MessageSink
 from swarmlet.manager.dispatcher.transports import relay as relay_module
 from swarmlet.manager.dispatcher.transports import relay_server as relayed_module
-from swarmlet.manager.dispatcher.transports.relay import MESSAGE_BYTES_MAX, Relay
+from swarmlet.manager.dispatcher.transports.relay import MESSAGE_BYTES_MAX, TAILS_KEPT, Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.store import time_slicer
 from swarmlet.store.store import Store
@@ -516,3 +516,88 @@ def test_a_node_has_time_to_find_another_manager_when_its_own_is_lost() -> None:
         return found
 
     assert run_virtually(states) == [pb.NODE_STATE_READY, pb.NODE_STATE_DOWN]
+
+
+@asynccontextmanager
+async def linked() -> AsyncIterator[tuple[Any, Any]]:
+    """The leader's end of a link and the other manager's. `carry` delivers what one of them has written."""
+    async with leading(make_store(NODE), managers=()) as dispatcher:
+        at_leader = RelayedSessions(dispatcher, address="").accept(Peer("m2", pb.NODE_ROLE_MANAGER, "c1"))
+        ends = at_leader, relay_module._Link("m1", "")
+        for end in ends:
+            end.connection_made(_Wire())
+        try:
+            yield ends
+        finally:
+            for end in ends:
+                end.connection_lost(None)
+
+
+def carry(sender: Any, receiver: Any) -> int:
+    """Returns the number of bytes."""
+    sender._send()
+    data = b"".join(sender._transport.written)
+    sender._transport.written.clear()
+    receiver.data_received(data)
+    return len(data)
+
+
+async def test_a_large_message_crosses_the_link_once_for_as_long_as_both_ends_remember_it() -> None:
+    tails = [bytes([number]) * relayed_module.TAIL_BYTES_KEPT_MIN for number in range(TAILS_KEPT + 1)]
+    sent = [*tails, *reversed(tails[1:]), tails[0], tails[2], tails[1]]
+    sink, has_crossed = Mock(MessageSink, is_full=False), []
+
+    async with linked() as (at_leader, at_relay):
+        at_relay.open(NODE.id, "", pb.AgentMessage(), sink)
+        for tail in sent:
+            at_leader.notify(1, None, tail)
+            has_crossed.append(carry(at_leader, at_relay) > len(tail))
+
+    assert [call.args[1] for call in sink.send.call_args_list] == sent
+    assert has_crossed == [True] * len(tails) + [False] * TAILS_KEPT + [True, False, True]
+
+
+async def test_nothing_is_sent_while_an_agent_or_its_manager_does_not_read_and_all_of_it_afterwards() -> None:
+    sink, session = Mock(MessageSink, is_full=True), Mock()
+
+    async with linked() as (at_leader, at_relay):
+        at_agent = at_relay.open(NODE.id, "", pb.AgentMessage(), sink)
+        at_relay.report.ClearField("hellos")
+        at_leader._sessions[1] = relayed = relayed_module._Relayed(1, at_leader)
+        relayed.session = session
+
+        async def state() -> tuple[bool, int]:
+            carry(at_relay, at_leader)
+            for _ in range(10):
+                await asyncio.sleep(0)
+            return relayed.is_full, session.send_pending.call_count
+
+        for _ in range(2):
+            at_agent.notify(b"", b"")
+            at_agent.send_pending()
+        assert await state() == (True, 0)
+        sink.is_full = False
+        for _ in range(2):
+            at_agent.send_pending()
+        assert await state() == (False, 1)
+        at_leader.pause_writing()
+        assert await state() == (True, 1)
+        at_leader.resume_writing()
+        assert await state() == (False, 2)
+        relayed.session = None
+
+
+async def test_either_manager_closes_a_link_on_which_nonsense_arrives() -> None:
+    async with linked() as ends:
+        for end in ends:
+            end.data_received(framed(b"\xff"))
+
+            assert not end.is_open
+
+
+async def test_only_the_link_of_a_manager_that_was_demoted_is_closed() -> None:
+    async with linked() as (at_leader, _):
+        for demoted, is_open in (("m3", True), ("m2", False)):
+            at_leader.links.end_of(lambda peer, demoted=demoted: peer.node_id == demoted)
+
+            assert at_leader.is_open == is_open
