@@ -74,12 +74,19 @@ class RequestHandler:
             if call.id in self._under_way:
                 self._under_way[call.id].cancel()
             return
-        serving = self._under_way[call.id] = asyncio.create_task(self._serve(_Work(call)))
-        serving.add_done_callback(lambda _: self._under_way.pop(call.id, None))
+        work = _Work(call)
+        # Before the task runs: the agent's very next wait for the manager depends on it.
+        self.transfers += work.is_transfer
+        serving = self._under_way[call.id] = asyncio.create_task(self._serve(work))
+        serving.add_done_callback(lambda _: self._forget(work))
 
     async def close(self) -> None:
         await cancel(*self._under_way.values())
         await asyncio.gather(*self._closing.tasks, return_exceptions=True)
+
+    def _forget(self, work: _Work) -> None:
+        self._under_way.pop(work.call.id, None)
+        self.transfers -= work.is_transfer
 
     async def _serve(self, work: _Work) -> None:
         async def take(message: pb.ExecInput) -> None:
@@ -91,14 +98,12 @@ class RequestHandler:
                 await work.inputs.put(message)
 
         responses = self._responses(work)
-        self.transfers += work.is_transfer
         try:
             await self._link.answer(responses, take)
         except SwarmletError as error:
             # The caller has gone, or the session has ended.
             log.debug("a manager's call ended", call=work.call.WhichOneof("call"), reason=str(error))
         finally:
-            self.transfers -= work.is_transfer
             if work.one_off is not None:
                 work.one_off.desire(pb.TASK_STATE_SHUTDOWN)
             # To the end: this task may be cancelled twice, by the broken stream and by the manager.

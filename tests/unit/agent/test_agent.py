@@ -989,3 +989,47 @@ def test_the_daemon_can_report_its_node_as_not_ready_and_as_down(tmp_path):
         assert manager.reasons == ["no overlays", "it has left"]
 
     run_virtually(story)
+
+
+@pytest.mark.parametrize("is_transferring", [False, True])
+def test_a_silent_manager_gets_more_time_while_its_words_may_queue_behind_a_transfer(
+    tmp_path, is_transferring
+):
+    class Receiving(SimulatedRuntime):
+        async def volume_call(self, call, inputs):
+            yield pb.VolumeAnswer()
+            await anext(inputs)
+
+    async def story():
+        manager, clock = FakeManager(), asyncio.get_running_loop().time
+        manager.answers_heartbeats = False
+        async with an_agent(manager, Receiving("h"), tmp_path):
+            if is_transferring:
+                manager.say(pb.ManagerMessage(call=pb.AgentCall(id="copy", volume={"name": "data"})))
+            await manager.until(lambda: len(manager.hellos) == 1)
+            began = clock()
+            await manager.until(lambda: len(manager.hellos) == 2)
+            return clock() - began
+
+    expected = agents.TRANSFER_SILENT_SECONDS if is_transferring else agents.SILENT_PERIODS
+    assert run_virtually(story) == pytest.approx(expected, abs=1)
+
+
+async def test_ports_that_the_node_publishes_for_a_task_are_reported_once_and_not_as_its_addresses(tmp_path):
+    port = pb.PortConfig(target_port=80, published_port=8080, publish_mode=pb.PUBLISH_MODE_HOST)
+
+    class Publishing(NoProxy):
+        async def expose(self, task_id, addresses):
+            return [
+                pb.EndpointAddress(port=80, host_ports=[port], is_ipv6_only=each) for each in (False, True)
+            ]
+
+    manager, task = FakeManager(), assigned()
+    async with an_agent(manager, SimulatedRuntime("h"), tmp_path, Publishing()):
+        manager.assign(task, complete=True)
+        status = await manager.until_state(task, RUNNING)
+
+    assert (list(status.port_status.ports), list(status.endpoint_addresses)) == (
+        [port],
+        [pb.EndpointAddress(port=80)],
+    )
