@@ -11,22 +11,26 @@ import threading
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface
 from typing import TypeVar
 
 import pytest
 import uvloop
 
 from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
 from swarmlet.network.ingress.backend import PortBackend
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
-from swarmlet.network.ingress.ipv6_ports import Ipv6Ports
+from swarmlet.network.ingress.ipv6_ports import IngressDialer, Ipv6Ports
 from swarmlet.network.ingress.ipv6_returns import Ipv6ReturnPaths, ipv6_of
+from swarmlet.network.ingress.ipv6_sockets import SocketNamespace
 from swarmlet.network.ingress.isolation import TargetPort, ingress_filter
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.ingress.routing_mesh import IngressNetwork, ingress_ports
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.proxy import server, tcp
+from swarmlet.network.proxy.backends import Backend
+from swarmlet.network.proxy.port_probes import NOBODY
 from swarmlet.network.proxy.task_ports import TaskPorts
 from swarmlet.network.table import EndpointTable
 from tests.network.mesh import NETWORK_ID, TARGET, Mesh, mesh
@@ -113,8 +117,8 @@ class Daemon:
         name, seen = self.built.client.send_request(self.address, PORT, protocol)
         return name, seen.removeprefix("::ffff:")
 
-    def probe(self) -> pb.PortProbe:
-        probe = pb.PortProbe(answered=True)
+    def probe(self, *, is_over_ipv4: bool = True) -> pb.PortProbe:
+        probe = pb.PortProbe(answered=is_over_ipv4, is_elsewhere=not is_over_ipv4)
         self.run(self.ports.probe(pb.PortConfig(published_port=PORT), probe))
         return probe
 
@@ -173,6 +177,39 @@ def test_the_probe_says_why_a_server_does_not_see_its_clients(daemon):
     daemon.publish("red", source=pb.PORT_SOURCE_PRESERVE, has_ipv6=False)
     assert "a task has no IPv6" in daemon.probe().ipv6_masqueraded
     assert daemon.ask() == ("red", str(daemon.node.address.ip))
+
+
+def test_a_port_that_only_ipv6_clients_have_is_probed_at_its_tasks(daemon):
+    daemon.publish("green", host_ip="::")
+    assert daemon.probe(is_over_ipv4=False) == pb.PortProbe(answered=True)
+
+    daemon.publish(host_ip="::")
+    assert daemon.probe(is_over_ipv4=False) == pb.PortProbe(error=NOBODY)
+    assert daemon.probe() == pb.PortProbe(answered=True)
+
+
+def test_a_datagram_keeps_its_clients_port_unless_that_is_taken_and_a_connection_takes_none_early(daemon):
+    client = ("2001:db8::7", 5060)
+    with (
+        closing(SocketNamespace(daemon.node.host.namespace.path)) as namespace,
+        namespace.transparent_socket(socket.SOCK_DGRAM, client) as first,
+        namespace.transparent_socket(socket.SOCK_DGRAM, client) as second,
+        namespace.transparent_socket(socket.SOCK_STREAM, client) as stream,
+    ):
+        assert [each.getsockname()[:2] for each in (first, second, stream)] == [client, *[(client[0], 0)] * 2]
+
+
+async def test_without_a_namespace_clients_are_refused_or_see_the_node(tmp_path):
+    ingress, container = IngressDialer(tmp_path / "gone"), ContainerDialer(str(tmp_path / "gone"), [TARGET])
+
+    with pytest.raises(NotFound):
+        await ingress.settle(IPv4Address("10.0.0.2"), frozenset(), verify=False)
+    with pytest.raises(ConnectionRefusedError):
+        ingress.masquerading(socket.SOCK_STREAM)
+    await container.prepare()
+    assert (
+        container.preserving(socket.SOCK_STREAM, Backend("t", "10.0.0.3", TARGET), ("2001:db8::7", 1)) is None
+    )
 
 
 @pytest.mark.parametrize(

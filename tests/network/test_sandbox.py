@@ -122,6 +122,19 @@ async def test_rules_for_names_are_listed_only_after_a_change_and_then_repaired(
         await sandbox.close()
 
 
+async def test_a_container_that_leaves_the_cluster_keeps_none_of_its_rules(container: Path) -> None:
+    def tables() -> str:
+        return subprocess.check_output(["ip", "netns", "exec", NAME, "nft", "list", "tables"], text=True)
+
+    sandbox = a_sandbox(container)
+    await sandbox.open()
+    assert "swarmlet_names" in tables()
+
+    await sandbox.clear()
+
+    assert "swarmlet" not in tables()
+
+
 async def test_routers_are_ignored_on_cluster_networks_with_ipv6_alone(container: Path) -> None:
     ip("-n", NAME, "link", "set", "eth0", "address", mac_of(IPv4Address("10.99.0.1")))
     ip("-n", NAME, "link", "add", "eth1", "type", "bridge")

@@ -42,6 +42,28 @@ async def test_the_history_ends_after_the_last_existing_line(
     assert not end.last
 
 
+async def test_the_end_of_the_history_is_found_by_one_line_of_the_requested_streams(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manager, runtime = (
+        FakeManager(),
+        SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("a", "b"))),
+    )
+    read, asked = simulated.SimulatedController.logs, []
+    monkeypatch.setattr(
+        simulated.SimulatedController,
+        "logs",
+        lambda own, options: asked.append(options) or read(own, options),
+    )
+
+    async with an_agent(manager, runtime, tmp_path):
+        await _subscribe(manager, pb.LogOptions(stderr=True, tail=-1, follow=True))
+        await manager.until(lambda: not all(batch.has_more_history for batch in manager.log_batches))
+
+    assert asked[0] == pb.LogOptions(stderr=True, tail=1)
+    assert not any(batch.lines for batch in manager.log_batches)
+
+
 @pytest.mark.parametrize("follow", [False, True])
 async def test_a_hung_engine_is_reported_and_only_a_follower_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, follow: bool

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from swarmlet.agent.reporter import Reporter
+from swarmlet.agent.reporter import UPDATES_MAX, Reporter
 from swarmlet.api import pb
+from tests.sim.harness.world.clock import run_virtually
 
 RUNNING = pb.TaskStatus(state=pb.TASK_STATE_RUNNING)
 
@@ -31,3 +32,14 @@ async def test_a_status_that_is_asked_for_again_while_its_confirmation_is_on_its
     report = await asyncio.wait_for(reporter.next(), 10)
 
     assert [update.task_id for update in report.updates] == ["other"]
+
+
+def test_tasks_that_start_within_a_millisecond_are_reported_together_up_to_a_limit() -> None:
+    async def story() -> list[int]:
+        reporter, loop = Reporter(), asyncio.get_running_loop()
+        reporter.report("first", RUNNING)
+        for number in range(UPDATES_MAX):
+            loop.call_later(0.001, reporter.report, str(number), RUNNING)
+        return [len((await reporter.next()).updates) for _ in range(2)]
+
+    assert run_virtually(story) == [UPDATES_MAX, 1]

@@ -19,6 +19,7 @@ from swarmlet.rules.backups.databases import DATABASES
 from swarmlet.rules.volumes import VolumeKey
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
+from tests.unit.control.fakes import FakeAgents
 
 DUMP = pb.BackupSnapshot(id="1", kind="dump", service="db", volume="data", size_bytes=7, time={"seconds": 10})
 FILES = pb.BackupSnapshot(id="2", kind="volume", service="web", volume="uploads", time={"seconds": 20})
@@ -228,3 +229,29 @@ async def test_a_database_s_files_are_replaced_only_by_files_of_its_kind(monkeyp
 
     with pytest.raises(SwarmletError, match=error):
         await anext(restores.load(requests(), own_id=""))
+
+
+async def test_a_scripts_input_arrives_whole_in_bounded_pieces(monkeypatch):
+    monkeypatch.setattr(task_commands, "CHUNK_BYTES", 4)
+    received = []
+
+    async def call(_node_id, _request, messages):
+        while not (message := await anext(messages)).stdin_closed:
+            received.append(message.stdin)
+        yield pb.AgentAnswer(exec=pb.ExecOutput(exit_code=0))
+
+    await task_commands.TaskCommands(make_store().view, Mock(call=call), pb.Task()).query(
+        "psql", b"SELECT 1;"
+    )
+
+    assert received == [b"SELE", b"CT 1", b";"]
+
+
+async def test_a_lost_node_fails_a_script_but_is_only_a_no_for_a_probe():
+    commands = task_commands.TaskCommands(
+        make_store(a_host("one")).view, FakeAgents(), pb.Task(node_id="one")
+    )
+
+    assert (await commands.run(["true"])).status
+    with pytest.raises(SwarmletError, match="node one: it is not available"):
+        await commands.query("psql")

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
-from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.api.features import FEATURE_LEVEL, ROUTE_TRAFFIC_LEVEL, ROUTES_LEVEL
 from swarmlet.ca import tokens, unlockkey
 from swarmlet.ca.root import RootCA
 from swarmlet.control.bootstrap import write_initial_cluster
 from swarmlet.store.store import Store
-from tests.builders import NOW, a_cluster, a_secret, make_store
+from tests.builders import NOW, a_cluster, a_node, a_secret, make_store
 from tests.unit.control.backups import CREDENTIALS, REPOSITORY
 from tests.unit.control.fakes import Desk, make_desk
 
@@ -90,6 +91,21 @@ async def test_what_the_operator_chose_is_taken() -> None:
     assert cluster.spec.ca_config.node_cert_expiry_ns == HOUR_NS
     assert cluster.spec.orchestration.task_history_retention_limit == 0
     assert cluster.spec.dispatcher.heartbeat_period_ns == 7
+
+
+async def test_the_operators_settings_of_raft_locking_and_acme_replace_the_defaults() -> None:
+    acme = pb.ACMEConfig(email="ops@example.com")
+
+    usual = (await initialise(make_store())).spec
+    chosen = (
+        await initialise(make_store(), snapshot_interval=77, election_tick=30, auto_lock=True, acme=acme)
+    ).spec
+
+    assert (chosen.raft.snapshot_interval, chosen.raft.election_tick, chosen.acme) == (77, 30, acme)
+    assert chosen.encryption_config.auto_lock_managers and not usual.encryption_config.auto_lock_managers
+    assert usual.raft.snapshot_interval and usual.raft.election_tick > usual.raft.heartbeat_tick > 0
+    with pytest.raises(InvalidArgument, match="old snapshots are not kept"):
+        await initialise(make_store(), max_snapshots=1)
 
 
 async def test_a_new_cluster_has_the_address_plan_that_was_asked_for() -> None:
@@ -427,3 +443,14 @@ async def test_after_a_recovery_tasks_are_released_before_schedules_resume():
 
     await changed(desk, resume_schedules=True)
     assert not (await changed(desk, release_tasks=True)).HasField("recovery")
+
+
+@pytest.mark.parametrize(
+    ("level", "is_refused"),
+    [(ROUTES_LEVEL - 1, False), (ROUTE_TRAFFIC_LEVEL - 1, True), (ROUTE_TRAFFIC_LEVEL, False)],
+)
+async def test_paths_are_kept_only_if_every_node_that_can_run_a_router_knows_how(level, is_refused):
+    node = a_node("edge", description={"feature_level": level, "engine": {"runtime": "docker"}})
+
+    with pytest.raises(FailedPrecondition, match="newer Swarmlet on edge") if is_refused else nullcontext():
+        assert (await changed(a_current_swarm(node), {"router": {"keep_paths": True}})).spec.router.keep_paths

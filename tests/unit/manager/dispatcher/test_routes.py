@@ -51,6 +51,24 @@ async def test_keys_of_routed_names_go_to_nodes_with_a_router_for_as_long_as_the
         await without.close()
 
 
+async def test_a_router_learns_of_a_new_acme_account_at_once():
+    edge, cluster = a_node(), a_cluster()
+    router = pb.Service(id="router", spec=router_spec(pb.RouterConfig()))
+    task = a_task(router, 0, node_id=edge.id, endpoint=pb.Endpoint(spec=router.spec.endpoint_spec))
+    store = make_store(cluster, edge, router, task)
+
+    def register(tx):
+        with tx.edit(tx.view.cluster()) as changed:
+            changed.acme_account.thumbprint = "print"
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, edge.id).connect()
+        await store.update(register)
+
+        await agent.until(lambda: [sent.thumbprint for sent in agent.for_router] == ["print"])
+        await agent.close()
+
+
 async def test_all_nodes_learn_at_which_port_each_task_serves_a_route():
     node, idle, ingress, service = a_node(), a_node(), an_overlay(ingress=True), a_routed_service("a.test:81")
     tasks = [

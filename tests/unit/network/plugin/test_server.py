@@ -283,3 +283,17 @@ async def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 
     with pytest.raises(FailedPrecondition, match=r"cannot serve the engine's plugins in .*file/plugins"):
         await DockerPlugin(Host(), name="swarmlet", directory=tmp_path / "file/plugins").start()
+
+
+async def test_only_the_daemon_that_serves_the_ipam_driver_removes_its_socket(tmp_path: Path) -> None:
+    first, second = (
+        DockerPlugin(Host(), name="ipam", kind=IPAM_DRIVER, directory=tmp_path) for _ in range(2)
+    )
+    await first.start()
+
+    with pytest.raises(FailedPrecondition, match="another swarmlet daemon"):
+        await second.start()
+    assert (tmp_path / "ipam.sock").exists()
+
+    await first.close()
+    assert not (tmp_path / "ipam.sock").exists()

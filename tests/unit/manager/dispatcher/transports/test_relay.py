@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -601,3 +601,22 @@ async def test_only_the_link_of_a_manager_that_was_demoted_is_closed() -> None:
             at_leader.links.end_of(lambda peer, demoted=demoted: peer.node_id == demoted)
 
             assert at_leader.is_open == is_open
+
+
+async def test_a_session_that_waited_for_an_election_begins_here_if_this_manager_has_won() -> None:
+    session, leadership = Mock(), Leadership("")
+    leadership.is_leader = True
+    dispatcher = Mock(open=AsyncMock(side_effect=[NotLeader(), session]), begun=AsyncMock())
+    dispatcher.store = make_store(NODE)
+    relay = Relay(
+        dispatcher,
+        cast(Any, leadership),
+        dial=(dial := AsyncMock(side_effect=OSError)),
+        address="",
+        nodes_min=1,
+    )
+
+    assert await relay.open(NODE.id, "", pb.AgentMessage(hello=pb.Hello()), Mock(MessageSink)) is session
+
+    dispatcher.begun.assert_awaited_once()
+    dial.assert_not_called()

@@ -1,0 +1,45 @@
+"""A container that is a router has two balancers, which act as one."""
+
+from ipaddress import IPv4Address
+from unittest.mock import Mock
+
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.balancer import forwarded
+from swarmlet.network.balancer.forwarded import WithForwarded
+from swarmlet.network.virtual_services import VirtualService
+
+VIP = IPv4Address("10.0.1.2")
+SERVICES = [VirtualService(VIP, IPv4Address("10.0.1.9"))]
+
+
+@pytest.fixture
+def parts(monkeypatch):
+    parts = Mock(**{"own.sync.return_value": 1, "made.return_value.sync.return_value": 2})
+    monkeypatch.setattr(forwarded, "_is_router", lambda: True)
+    monkeypatch.setattr(forwarded, "NftablesOfFamily", parts.made)
+    monkeypatch.setattr(forwarded.conntrack, "forget", parts.forget)
+    return parts
+
+
+def test_both_are_repaired_removed_and_closed_and_earlier_clients_are_balanced_too(parts):
+    balancer = WithForwarded(parts.own)
+
+    assert [balancer.sync(each, verify=True) for each in ([], SERVICES, SERVICES)] == [1, 1, 3]
+    balancer.remove()
+    balancer.close()
+
+    parts.forget.assert_called_once_with({VIP: [VIP]})
+    for each in (parts.own, parts.made.return_value):
+        assert [call[0] for call in each.method_calls[-2:]] == ["remove", "close"]
+
+
+def test_a_kernel_that_refuses_the_second_is_asked_only_once(parts):
+    parts.made.side_effect = FailedPrecondition("no nftables")
+    balancer = WithForwarded(parts.own)
+
+    assert [balancer.sync(SERVICES) for _ in range(2)] == [1, 1]
+    balancer.close()
+
+    assert (parts.made.call_count, parts.forget.called) == (1, False)
