@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, PermissionDenied
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.control.audit import AuthoredControl
 from swarmlet.control.events import EVENTS_PER_PAGE
@@ -27,6 +28,7 @@ from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.verify import violations
+from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_cluster, a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
 from tests.unit.control.frontend_fixtures import MEMBERS, a_front
@@ -391,3 +393,23 @@ def test_what_is_recorded_is_denied_to_viewers():
     for operation in changes:
         with pytest.raises(PermissionDenied):
             operation.of(viewer)
+
+
+@pytest.mark.parametrize(
+    ("request_", "name"),
+    [({"reference": "web.1"}, "web"), ({"reference": "new", "service_spec": a_spec("new")}, "new")],
+)
+async def test_a_one_off_task_is_recorded_with_its_program_but_no_arguments(request_, name):
+    node, service = a_node("worker1"), a_service("web")
+    desk = a_desk(node, service, a_task(service, node_id=node.id), level=FEATURE_LEVEL)
+
+    async def requests():
+        yield pb.RunTaskRequest(spec={"command": ["psql", "hunter2"]}, **request_)
+
+    call = asyncio.create_task(anext(as_ann(desk).run_task(requests())))
+    await asyncio.wait_for(desk.store.until(lambda: any(task.one_off for task in desk.store.view.tasks)), 10)
+    await cancel(call)
+
+    (event,) = await recorded(desk)
+    assert brief(event) == ("service", "run", name, "user:ann")
+    assert b"psql" in event.SerializeToString() and b"hunter2" not in event.SerializeToString()

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.control.recovery_plan import assign_hosts, recovery_transaction
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.volumes import LOST, VolumeKey
 from tests.builders import (
     NOW,
     a_cluster,
@@ -135,3 +135,17 @@ def test_no_task_gets_a_node_until_the_restore_releases_them():
         cluster.run(60)
 
         assert [task.status.state for task in cluster.tasks("web")] == [pb.TASK_STATE_RUNNING]
+
+
+def test_only_claims_with_data_are_kept_as_lost_and_without_their_moves():
+    def a_claim(name, *, has_data=True, **spec):
+        key = VolumeKey(name)
+        spec = pb.VolumeClaimSpec(name=name, replica=key.replica, node_id="id-db", hostname="db", **spec)
+        return pb.VolumeClaim(
+            id=key.claim_id, spec=spec, has_data=has_data, move={"state": pb.VOLUME_MOVE_STATE_STOPPING}
+        )
+
+    view = recovered(a_claim("data"), a_claim("empty", has_data=False), a_claim("released", released=True))
+
+    (claim,) = view.volume_claims
+    assert (claim.spec.name, claim.spec.hostname, claim.HasField("move")) == ("data", f"db{LOST}", False)

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Address
 from typing import cast
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
@@ -156,3 +156,24 @@ async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
 
     assert requested == [("127.0.0.1", 8081)]
     assert [probe.answered for probe in report.ports] == [True]
+
+
+@pytest.mark.parametrize("is_leaving", [False, True])
+async def test_the_kernel_keeps_its_ports_for_a_successor_unless_the_node_leaves(
+    monkeypatch: pytest.MonkeyPatch, is_leaving: bool
+) -> None:
+    kernel, embedded, reservation = Mock(remove=AsyncMock()), AsyncMock(), Mock(check=AsyncMock())
+    monkeypatch.setattr(module, "Ingress", lambda *_, **__: kernel)
+    monkeypatch.setattr(module, "choose_backend", AsyncMock(return_value=(NFTABLES, "")))
+    ports = module.PublishedPorts("here", cast(Attach, None), embedded, reservation)
+    ports.ipv6 = AsyncMock()
+    await ports.start()
+
+    await (ports.remove if is_leaving else ports.close)()
+
+    ports.ipv6.close.assert_awaited_once()
+    assert (kernel.remove.called, kernel.close.called) == (is_leaving, not is_leaving)
+    assert embedded.method_calls[-1:] == [call.apply(EndpointTable()) if is_leaving else call.close()]
+    assert reservation.method_calls == (
+        [call.replace(()), call.check(verify=False)] if is_leaving else [call.close()]
+    )

@@ -508,3 +508,29 @@ async def test_a_node_that_listens_everywhere_publishes_on_ipv6_while_the_swarm_
     finally:
         await proxy.close()
         await server.kill()
+
+
+async def test_an_upload_is_held_back_while_its_task_does_not_read_and_then_arrives_whole(
+    proxy: PortProxy,
+) -> None:
+    port, may_read, size = free_port(), asyncio.Event(), 32 << 20
+
+    async def read_late(reader, writer):
+        await may_read.wait()
+        writer.write(b"%d" % len(await reader.read()))
+
+    server = await Server("late", read_late).start()
+    await proxy.apply(a_table(port, server.endpoint()))
+    reader, writer = await asyncio.open_connection(HOST, port)
+    writer.write(bytes(size))
+    writer.write_eof()
+    left = None
+    while left != (left := writer.transport.get_write_buffer_size()):
+        for _ in range(100):
+            await asyncio.sleep(0)
+
+    may_read.set()
+
+    assert left and await asyncio.wait_for(reader.readexactly(8), TIMEOUT_SECONDS) == b"%d" % size
+    writer.close()
+    await server.kill()
