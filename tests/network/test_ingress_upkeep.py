@@ -9,6 +9,7 @@ from ipaddress import IPv4Interface
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.network.ingress import nftables
@@ -91,9 +92,12 @@ async def test_what_somebody_else_broke_is_put_right(built: Mesh, damage: str, i
     else:
         built.nodes["one"].host.run(lambda: subprocess.run(command, check=True))
 
-    repaired = await built.publish(port, verify=True)
+    with capture_logs() as logged:
+        repaired = await built.publish(port, verify=True)
 
     assert repaired["one"] >= 1
+    if command[0] in ("ip", "sysctl") and "ingress0" not in command:
+        assert "repaired the rules for published ports" in [each["event"] for each in logged]
     assert repaired["two"] == 0
     assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"
     assert Client(built.nodes["one"].host).send_request("127.0.0.1", PORT)[0] == "red"

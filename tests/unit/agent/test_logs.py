@@ -64,6 +64,23 @@ async def test_the_end_of_the_history_is_found_by_one_line_of_the_requested_stre
     assert not any(batch.lines for batch in manager.log_batches)
 
 
+@pytest.mark.parametrize(
+    ("line_bytes", "lines_max"), [(1, logs.BATCH_LINES_MAX), (logs.BATCH_BYTES_MAX // 2, 2)]
+)
+async def test_a_batch_is_bounded_both_in_lines_and_in_bytes(
+    tmp_path: Path, line_bytes: int, lines_max: int
+) -> None:
+    texts = ("x" * line_bytes,) * (2 * lines_max + 1)
+    manager, runtime = FakeManager(), SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=texts))
+
+    async with an_agent(manager, runtime, tmp_path):
+        await _subscribe(manager, pb.LogOptions(stdout=True, tail=-1))
+        await manager.until(lambda: any(batch.last for batch in manager.log_batches))
+
+    sizes = [len(batch.lines) for batch in manager.log_batches]
+    assert (max(sizes), sum(sizes)) == (lines_max, len(texts))
+
+
 @pytest.mark.parametrize("follow", [False, True])
 async def test_a_hung_engine_is_reported_and_only_a_follower_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, follow: bool

@@ -75,6 +75,23 @@ def test_a_slow_starter_runs_once_all_its_ports_are_open_also_after_a_restart_of
     run_virtually(main)
 
 
+@pytest.mark.parametrize(("opens_after", "noticed_within"), [(0.1, 0.1), (60, 1)])
+def test_a_quick_starter_is_not_kept_waiting_and_a_slow_one_hardly(
+    server, tmp_path, opens_after, noticed_within
+):
+    async def main():
+        manager, task = FakeManager(), routed(80)
+        async with an_agent(manager, SimulatedRuntime("h"), tmp_path):
+            manager.assign(task, complete=True)
+            await manager.until_state(task, STARTING)
+            await asyncio.sleep(opens_after)
+            server.ports.add(80)
+            await asyncio.sleep(noticed_within)
+            return manager.statuses[task.id].state
+
+    assert run_virtually(main) == RUNNING
+
+
 def test_a_task_whose_port_never_opens_is_stopped_and_names_both_ports(server, tmp_path):
     runtime = SimulatedRuntime("h")
     server.ports.add(80)

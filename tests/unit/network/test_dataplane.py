@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -16,8 +17,9 @@ from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dataplane import UNTOLD
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.path_probes import PathProbes
+from swarmlet.network.sandboxes import DRAIN_SECONDS
 from swarmlet.network.traffic import AtAddress, Traffic
-from tests.unit.network.endpoints import make_network
+from tests.unit.network.endpoints import make_endpoint, make_network, make_service
 from tests.unit.network.overlay.test_data_path import ADDRESS as ON_TUNNEL
 from tests.unit.network.overlay.test_data_path import TUNNEL, Host, host
 from tests.unit.network.overlaynode import (
@@ -161,3 +163,18 @@ async def test_the_spec_of_the_ipam_driver_goes_when_the_node_leaves(node: Node,
     await plane.clear()
 
     assert not list((tmp_path / "specs").iterdir())
+
+
+async def test_a_table_waits_for_the_clients_of_a_draining_task_but_only_once(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plane = await damaged(node, monkeypatch)
+    monkeypatch.setattr(Damaged, "wait_for_connections", wait := AsyncMock())
+    began = asyncio.get_running_loop().time()
+
+    for state in (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_DRAINING, pb.ENDPOINT_STATE_DRAINING):
+        service = make_service(make_endpoint("t1", "here", str(ADDRESS.ip), state))
+        await plane.apply(replace(make_table(), services=[service]))
+
+    first, second = (call.args[0] for call in wait.await_args_list)
+    assert first == second >= began + DRAIN_SECONDS

@@ -375,3 +375,8 @@ async def test_a_database_may_have_more_rows_than_the_dump_and_what_is_odd_is_sa
         "the restore command of db succeeded, but wrote to standard error:\nNOTICE: skipping",
         "the dump has no rows",
     ]
+
+
+async def test_a_dump_that_a_database_did_not_make_as_a_whole_is_refused():
+    with pytest.raises(FailedPrecondition, match='or was not made as "database: postgres" makes it'):
+        await load_database(Postgres(), pg_dumpall("") + pg_dump(TABLE + "-- more\n" * 1000))

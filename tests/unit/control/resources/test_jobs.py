@@ -160,3 +160,12 @@ async def test_the_status_counts_the_newest_run() -> None:
     )
 
     assert await status_of(desk) == (1, 2, 1)
+
+
+@pytest.mark.parametrize("schedule", [None, NIGHTLY])
+async def test_dockers_clients_find_the_iteration_of_a_job_from_its_creation(
+    schedule: pb.Schedule | None,
+) -> None:
+    job = await created(make_desk(), a_job_spec(schedule=schedule))
+
+    assert job.job_status.HasField("job_iteration") and iteration(job) == 0

@@ -180,3 +180,14 @@ async def test_release_does_not_say_that_data_stays_on_a_removed_node():
     (warning,) = (await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))).warnings
 
     assert warning.startswith("the data of volume data was on the removed node a")
+
+
+async def test_at_the_limit_a_claim_can_be_changed_but_no_new_one_made(monkeypatch):
+    monkeypatch.setattr("swarmlet.control.resources.volumes.CLAIMS_MAX", 1)
+    desk = desk_with()
+    await claim(desk, "a")
+
+    await claim(desk, "b", force=True)
+
+    with pytest.raises(FailedPrecondition, match="1 claims already"):
+        await claim(desk, "a", "logs")

@@ -1,18 +1,25 @@
 """Options of routes that would not work, or would protect less than they seem to."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.validation import route_options
+from swarmlet.api.errors import InvalidArgument, SwarmletError
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.validation import route_options, routes
 from swarmlet.control.validation.route_options import (
     check_options,
     check_passwords,
     check_proxies,
     option_warnings,
 )
-from tests.builders import a_secret, a_service, make_store
+from swarmlet.rules.routes.router import ROUTER_NAME
+from tests.builders import a_cluster, a_secret, a_service, make_store
+from tests.unit.control.fakes import make_desk
 
+IN_STACK = {STACK_LABEL: "shop"}
 PASSWORDS = b"ann:{SHA}" + b"A" * 27 + b"="
 
 
@@ -88,3 +95,47 @@ def test_ways_around_a_routes_access_rules_are_named():
     by_name, by_port = option_warnings(spec)
 
     assert "do not apply to route www.shop.test" in by_name and "also publishes port 80" in by_port
+
+
+@pytest.mark.parametrize(
+    ("labels", "secrets", "is_refused"),
+    [
+        (IN_STACK, [], False),
+        (IN_STACK, [a_secret("users", b"former", labels=IN_STACK)], False),
+        (IN_STACK, [a_secret("users", b"of another")], True),
+        ({}, [], True),
+    ],
+)
+async def test_a_preview_leaves_only_the_password_file_that_its_stack_will_store_unchecked(
+    labels, secrets, is_refused
+):
+    desk, spec = make_desk(a_cluster(feature_level=FEATURE_LEVEL), *secrets), routed(basic_auth="users").spec
+    spec.labels.update(labels)
+
+    with pytest.raises(InvalidArgument, match="users") if is_refused else nullcontext():
+        response = await desk.control.preview_services(pb.PreviewServicesRequest(specs=[spec]))
+        assert [each.name for each in response.services] == ["web"]
+
+
+def test_the_options_of_a_services_routes_are_limited_together(monkeypatch):
+    spec = routed(allow=["10.0.0.0/8"]).spec
+    (route,) = spec.endpoint_spec.routes
+    monkeypatch.setattr(routes, "OPTIONS_BYTES_MAX", route.options.ByteSize())
+    routes.canonicalize_routes(spec)
+    spec.endpoint_spec.routes.add(host="b.test", target_port=80, options={"sticky": True})
+
+    with pytest.raises(InvalidArgument, match="bytes in all"):
+        routes.canonicalize_routes(spec)
+
+
+@pytest.mark.parametrize(
+    ("other", "reason"),
+    [(routed("other", "b.test"), "at most 1 routes"), (a_service(ROUTER_NAME), "need the service name")],
+)
+def test_a_route_that_no_router_would_serve_is_refused(monkeypatch, other, reason):
+    monkeypatch.setattr(routes, "ROUTES_MAX", 1)
+    cluster = a_cluster(feature_level=FEATURE_LEVEL)
+    routes.check_routes(make_store(cluster).view, routed().spec)
+
+    with pytest.raises(SwarmletError, match=reason):
+        routes.check_routes(make_store(cluster, other).view, routed().spec)

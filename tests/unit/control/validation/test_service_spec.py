@@ -9,7 +9,11 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.control.validation.service_spec import (
+    TEMPLATES_CHECKED_MAX,
+    fill_defaults,
+    validate_service_spec,
+)
 from swarmlet.registry.reference import is_image_reference
 from tests.unit.control.fakes import a_spec
 
@@ -483,3 +487,33 @@ def test_a_secret_cannot_be_writable() -> None:
     assert "only configs can" in refusal(
         lambda spec: container(spec).secrets.add(secret_id="s", secret_name="key", file=file)
     )
+
+
+@pytest.mark.parametrize(
+    ("part", "field", "flag"),
+    [
+        ("restart_policy", "delay_ns", "restart-delay"),
+        ("restart_policy", "window_ns", "restart-window"),
+        ("restart_policy", "max_delay_ns", "restart-max-delay"),
+        ("placement", "sticky_wait_ns", "sticky-wait"),
+    ],
+)
+def test_a_tasks_durations_may_be_zero_and_no_less(part: str, field: str, flag: str) -> None:
+    spec = a_valid_spec()
+    setattr(getattr(spec.task_template, part), field, 0)
+    validate_service_spec(spec)
+
+    assert f"{flag} cannot be negative" in refusal(
+        lambda spec: setattr(getattr(spec.task_template, part), field, -1)
+    )
+
+
+def test_templates_that_would_take_the_leader_too_long_together_are_left_to_the_tasks() -> None:
+    half, spec = "x" * (TEMPLATES_CHECKED_MAX // 2), a_valid_spec()
+    wrong = "A={{.Nothing}}" + half
+    container(spec).env.append(wrong)
+    container(spec).mounts.add(type=pb.MOUNT_TYPE_BIND, source=f"/{half}", target="/data")
+
+    validate_service_spec(spec)
+
+    assert "Nothing" in refusal(lambda spec: container(spec).env.append(wrong))

@@ -1,13 +1,18 @@
-"""What the leader counts of tasks' lives."""
+"""What the leader counts of tasks' lives, and of heartbeats."""
 
 from __future__ import annotations
 
+import asyncio
 from datetime import timedelta
+
+import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.metrics import TaskMetrics
 from swarmlet.store.watch import ObjectChange
-from tests.builders import NOW, a_service, a_task
+from tests.builders import NOW, a_node, a_service, a_task, make_store
+from tests.sim.harness.world.clock import run_virtually
+from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
 
 
 def moved(
@@ -53,3 +58,21 @@ def test_a_removed_service_is_forgotten() -> None:
     metrics.note(ObjectChange(pb.CHANGE_KIND_DELETE, 2, web, None))
 
     assert not metrics.failures
+
+
+def test_a_heartbeat_is_late_by_what_it_took_beyond_its_period() -> None:
+    async def story() -> None:
+        node = a_node()
+        async with leading(make_store(node), heartbeat_seconds=5) as dispatcher:
+            agent = await FakeAgent(dispatcher, node.id).connect()
+            agent.stop_heartbeats()
+            session, heartbeat = dispatcher.sessions.get(node.id), pb.AgentMessage(heartbeat={})
+            assert session is not None
+            for seconds in (1, session.period_seconds + 0.25):
+                await asyncio.sleep(seconds)
+                dispatcher.receive(session, heartbeat)
+            await agent.close()
+
+        assert dispatcher.heartbeat_delay_seconds.sum == pytest.approx(0.25, abs=0.01)
+
+    run_virtually(story)

@@ -90,3 +90,9 @@ def test_agents_that_reach_the_leader_alone_are_left_in_peace() -> None:
     run_virtually(come_back_each_time)
 
     assert sorted(sent) == sorted({f"w{number}" for number in range(20)})
+
+
+def test_one_round_spreads_its_agents_and_gives_no_manager_more_than_its_share() -> None:
+    found = moves(Cluster(leader=4, a=1, b=1).held, random.Random(1))
+
+    assert sorted(target for _, target in found) == ["a", "a", "b", "b"]

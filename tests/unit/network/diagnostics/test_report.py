@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from dnslib import QTYPE, RR, A, DNSRecord
@@ -187,6 +188,19 @@ async def test_it_is_found_out_how_large_packets_pass(monkeypatch: pytest.Monkey
     (probe,) = report.probes
     assert probe.answered
     assert 1240 <= probe.bytes_answered <= 1250
+
+
+@pytest.mark.parametrize("answer", [True, False, None])
+async def test_tcp_is_reported_where_echo_requests_pass_unless_it_could_not_be_tried(
+    monkeypatch: pytest.MonkeyPatch, answer: bool | None
+) -> None:
+    monkeypatch.setattr(Kernel, "answers_tcp", AsyncMock(return_value=answer))
+
+    (probe,) = (await report_of(Kernel({REMOTE: 1450}), monkeypatch)).probes
+    (silent,) = (await report_of(Kernel({}), monkeypatch)).probes
+
+    assert (probe.tcp_answered if probe.HasField("tcp_answered") else None) == answer
+    assert not silent.HasField("tcp_answered")
 
 
 async def test_a_node_is_reached_when_it_answers_in_any_way(monkeypatch: pytest.MonkeyPatch) -> None:

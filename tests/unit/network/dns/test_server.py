@@ -64,7 +64,11 @@ async def upstream_server(elsewhere: Elsewhere) -> AsyncIterator[Nameserver]:
                 return
             response = elsewhere.answer(data)
             if elsewhere.wrong_id_first:
-                self.transport.sendto(bytes([response[0] ^ 1]) + response[1:], addr)
+                other = response[:-4] + bytes(4)
+                self.transport.sendto(bytes([other[0] ^ 1]) + other[1:], addr)
+                # With the right id, but no answers.
+                self.transport.sendto(data, addr)
+                self.transport.sendto(data[:2], addr)
             self.transport.sendto(response, addr)
 
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -232,3 +236,12 @@ def test_nameservers_are_read_as_the_c_library_does(tmp_path: Path) -> None:
 
     assert nameservers_of(path) == [Nameserver("10.0.0.1"), Nameserver("fd00::1")]
     assert nameservers_of(tmp_path / "missing") == []
+
+
+async def test_a_connection_is_closed_once_its_client_has_nothing_more_to_ask() -> None:
+    async with resolver() as (_, port):
+        reader, writer = await asyncio.open_connection(HOST, port)
+        writer.write_eof()
+
+        assert await asyncio.wait_for(reader.read(), 10) == b""
+        writer.close()
