@@ -255,3 +255,15 @@ def test_a_manager_whose_stream_cannot_be_reached_is_next_asked_by_grpc_unless_t
         await link.close()
 
     run_virtually(story)
+
+
+def test_a_lost_connection_to_a_manager_that_may_lead_is_made_again(run):
+    async def story(managers):
+        for _ in range(2):
+            await asyncio.sleep(2 * STANDBY_SECONDS_MAX)
+            (standby,) = (
+                each for each in managers.channels if each.address == FOLLOWER and not each.is_closed
+            )
+            standby.is_closed = True
+
+    run(story)

@@ -90,3 +90,11 @@ async def test_the_caller_of_a_hook_learns_no_address_of_the_swarm():
 
     with pytest.raises(Unavailable, match="try again later"):
         await HookRelay(send).call(b"right", True)
+
+
+async def test_the_caller_of_a_hook_learns_that_it_calls_too_often():
+    async def send(_):
+        raise ResourceExhausted("too many calls")
+
+    with pytest.raises(ResourceExhausted):
+        await HookRelay(send).call(b"right", True)

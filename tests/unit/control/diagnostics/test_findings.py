@@ -493,3 +493,13 @@ def test_no_report_stops_the_diagnosis(swarm: Swarm) -> None:
             hostile.report.ParseFromString(mutate_encoded(honest, pb.NetworkReport, rng))
 
         find_faults(swarm.before, swarm.after, [FRONT], [hostile, swarm.reports["two"]])
+
+
+def test_a_subnet_that_a_host_uses_too_is_named_for_that_host(swarm: Swarm) -> None:
+    swarm.after.networks[FRONT].ipam_options.configs.add(subnet="10.0.0.0/24")
+    swarm.nodes["one"].description.engine.subnets.append("10.0.0.128/25")
+    swarm.nodes["two"].description.engine.subnets.append("10.0.1.0/24")
+
+    assert [(each.kind, each.node_id, each.network_id) for each in swarm.findings()] == [
+        ("overlap", "one", FRONT)
+    ]

@@ -14,11 +14,17 @@ from tests.unit.control.operations.test_dump_loader import ARCHIVE, pg_dump
 from tests.unit.control.operations.test_restores import DUMP, FILES
 
 OWNED = {"uid": 33, "gid": 34, "mtime": "1970-01-01T01:00:00+00:00"}
-GO_SETGID, GO_DIRECTORY = 1 << 22, 1 << 31
+GO_STICKY, GO_SETGID, GO_SETUID, GO_DIRECTORY = 1 << 20, 1 << 22, 1 << 23, 1 << 31
 NODES = [
     {"struct_type": "snapshot"},
-    {"path": "/volumes/uploads", "type": "dir", "size": 9, "mode": GO_DIRECTORY | GO_SETGID | 0o750, **OWNED},
-    {"path": "/volumes/uploads/a/b.txt", "type": "file", "size": 5, "mode": 0o641, **OWNED},
+    {
+        "path": "/volumes/uploads",
+        "type": "dir",
+        "size": 9,
+        "mode": GO_DIRECTORY | GO_SETGID | GO_STICKY | 0o750,
+        **OWNED,
+    },
+    {"path": "/volumes/uploads/a/b.txt", "type": "file", "size": 5, "mode": GO_SETUID | 0o641, **OWNED},
     {"path": "/volumes/uploads/link", "type": "symlink", **OWNED},
 ]
 
@@ -79,7 +85,7 @@ async def test_one_file_becomes_an_archive_with_its_owner_mode_and_time():
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         (entry,) = archive.getmembers()
         assert archive.extractfile(entry).read() == b"hello"
-    assert (entry.name, entry.mode, entry.uid, entry.gid, entry.mtime) == ("a/b.txt", 0o641, 33, 34, 3600)
+    assert (entry.name, entry.mode, entry.uid, entry.gid, entry.mtime) == ("a/b.txt", 0o4641, 33, 34, 3600)
     assert (len(data), warning) == (4 * tarfile.BLOCKSIZE, "")
 
 
@@ -90,7 +96,7 @@ async def test_a_volume_begins_with_its_own_folder():
 
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         top, inside = archive.getmembers()
-    assert (top.name, top.isdir(), top.mode, top.size, inside.name) == (".", True, 0o2750, 0, "inside")
+    assert (top.name, top.isdir(), top.mode, top.size, inside.name) == (".", True, 0o3750, 0, "inside")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import random
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, FEATURE_LEVEL
 from swarmlet.api.taskstate import UNDEPLOYED_PREFIX
@@ -69,7 +70,7 @@ async def test_the_client_is_connected_to_a_task_whose_output_no_log_gets():
     container = swarm.task.spec.container_spec
     assert (container.args, container.user) == (["psql"], "ann")
     assert (container.tty, container.open_stdin, container.mounts[0].read_only) == (True, True, False)
-    assert container.stop_grace_period_ns == runs.STOP_GRACE_PERIOD_NS
+    assert 0 < container.stop_grace_period_ns < STOP_GRACE_PERIOD_NS
     assert swarm.task.spec.log_driver.name == "none"
     assert swarm.agents.asked == [
         ("a", pb.AgentCall(exec={"task_id": swarm.task.id, "spec": streams, "start": True}))

@@ -435,6 +435,19 @@ async def test_the_login_for_the_routers_image_goes_to_no_other_registry():
     assert (await changed(desk, {"router": {"image": "two.test/traefik:3.1"}})).router_pull_auth == b""
 
 
+async def test_no_reader_of_the_cluster_gets_its_credentials():
+    hidden = {
+        "router_pull_auth": b"hunter2",
+        "unlock_key": b"hunter2",
+        "root_ca": {"certificate_pem": b"hunter2"},
+        "acme_account": {"thumbprint": "hunter2"},
+        "notifications": {"url": "https://chat.test/hunter2"},
+        "spec": {"ca_config": {"signing_ca_key": "hunter2", "signing_ca_cert": "hunter2"}},
+    }
+
+    assert b"hunter2" not in (await got(a_current_swarm(**hidden))).SerializeToString()
+
+
 async def test_after_a_recovery_tasks_are_released_before_schedules_resume():
     desk = a_current_swarm(recovery={"holds_tasks": True})
 

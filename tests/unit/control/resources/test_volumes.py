@@ -4,6 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.control.event_mapping import events_of, is_event
 from tests.builders import a_task
 from tests.unit.control.volumes import a_database, desk_with
@@ -191,3 +192,13 @@ async def test_at_the_limit_a_claim_can_be_changed_but_no_new_one_made(monkeypat
 
     with pytest.raises(FailedPrecondition, match="1 claims already"):
         await claim(desk, "a", "logs")
+
+
+async def test_only_the_claim_of_a_path_records_that_a_user_chose_its_node():
+    desk = desk_with(level=FEATURE_LEVEL)
+
+    for name in ("data", "/srv/data"):
+        await claim(desk, "a", name)
+
+    chosen = {each.spec.name: each.HasField("chosen_at") for each in desk.store.view.volume_claims}
+    assert chosen == {"data": False, "/srv/data": True}

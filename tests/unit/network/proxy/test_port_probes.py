@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.network.proxy import port_probes
-from swarmlet.network.proxy.port_probes import probe_host_ports
+from swarmlet.network.proxy.port_probes import merge_after_repair, probe_host_ports
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable
 from tests.freeport import free_port
@@ -95,3 +95,23 @@ async def test_ports_of_a_node_behind_a_router_are_asked_at_an_address_that_it_h
     await probe_host_ports([("web", port)], "web", "192.0.2.1")
 
     assert requested == [(HOST, 8080)]
+
+
+def test_a_port_that_answers_only_since_a_repair_is_reported_as_its_clients_found_it() -> None:
+    def report(*answers: bool) -> pb.NetworkReport:
+        return pb.NetworkReport(
+            ports=[
+                pb.PortProbe(
+                    port={"published_port": number}, answered=answer, error="" if answer else "refused"
+                )
+                for number, answer in enumerate(answers, start=80)
+            ]
+        )
+
+    merged = merge_after_repair(report(True, False, False), report(True, True, False))
+
+    assert [(each.answered, each.error) for each in merged.ports] == [
+        (True, ""),
+        (False, "refused, until the node repaired its rules just now"),
+        (False, "refused"),
+    ]

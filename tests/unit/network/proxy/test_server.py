@@ -14,7 +14,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.lab.loadgen import fetch
 from swarmlet.network.proxy import server as proxy_module
-from swarmlet.network.proxy.backends import BackendPool
+from swarmlet.network.proxy.backends import BackendPool, Route
 from swarmlet.network.proxy.server import PortProxy, listen
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.network.table import EndpointTable
@@ -534,3 +534,14 @@ async def test_an_upload_is_held_back_while_its_task_does_not_read_and_then_arri
     assert left and await asyncio.wait_for(reader.readexactly(8), TIMEOUT_SECONDS) == b"%d" % size
     writer.close()
     await server.kill()
+
+
+async def test_whoever_waits_for_a_backend_is_woken_by_the_next_table() -> None:
+    pool = BackendPool()
+    waiting = asyncio.create_task(pool.changed())
+    await asyncio.sleep(0)
+
+    pool.update(Route())
+    await asyncio.sleep(0)
+
+    assert waiting.done()
