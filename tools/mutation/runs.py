@@ -23,7 +23,8 @@ from tools.mutation.mutants import Mutant
 from tools.mutation.names import digest
 
 RECORDS = Path("build/mutation")
-"""Which lines the tests of a file run, by that file's content. An old record can only lower the score."""
+"""Which lines the tests of a file run, by its content and the sources' folders. An old record can only lower
+the score."""
 COPIED = ("swarmlet", "tests")
 MEMORY_BYTES_MAX = 8 << 30
 SECONDS_FACTOR = 4
@@ -33,7 +34,11 @@ HANG_SECONDS = 900
 """For a run that neither works nor ends, as when a thread outlives the tests."""
 
 _PLUGINS = ("pytest_asyncio.plugin", "pytest_timeout", "tools.mutation.plugin", "no:cacheprovider")
-_PYTEST = (sys.executable, "-m", "pytest", "-qx", "--tb=line", "-rfE", *(f"-p{name}" for name in _PLUGINS))
+_OWN_NETWORK = 'ip link set lo up && mkdir -p /run/netns && mount -t tmpfs none /run/netns && exec "$@"'
+# Root's mutant may fail to enter a test's namespace, and would then change the machine's routes and firewall.
+_ISOLATED = ("unshare", "--net", "--mount", "sh", "-c", _OWN_NETWORK, "sh") if os.geteuid() == 0 else ()
+_OPTIONS = ("-qx", "--tb=line", "-rfE", *(f"-p{name}" for name in _PLUGINS))
+_PYTEST = (*_ISOLATED, sys.executable, "-m", "pytest", *_OPTIONS)
 _ENVIRONMENT = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
 _run = partial(subprocess.run, env=_ENVIRONMENT, capture_output=True, text=True)
 
@@ -53,7 +58,8 @@ class RecordedTest:
 def record(files: Sequence[str], sources: Sequence[str], jobs: int) -> list[RecordedTest]:
     """Returns the tests of these files, after running those that have no record. Exits if one fails."""
     RECORDS.mkdir(parents=True, exist_ok=True)
-    records = {file: RECORDS / f"{digest(file, Path(file).read_bytes())}.json" for file in files}
+    folders = sorted({str(Path(source).parent) for source in sources})
+    records = {file: RECORDS / f"{digest(file, Path(file).read_bytes(), folders)}.json" for file in files}
 
     def run(batch: Sequence[str]) -> None:
         with tempfile.NamedTemporaryFile() as output:
@@ -76,11 +82,17 @@ def record(files: Sequence[str], sources: Sequence[str], jobs: int) -> list[Reco
 
 
 def choose(mutant: Mutant, tests: Sequence[RecordedTest], seconds: float) -> list[RecordedTest]:
-    """Returns the quickest tests that run the mutant's line, as many as fit into `seconds`."""
+    """Returns the quickest tests that run the mutant's line, and then its function, for `seconds` in all.
+
+    The line alone is not enough: Python 3.11 reports no lines of a coroutine after it has caught a timeout.
+    """
     in_file = [test for test in tests if mutant.path in test.lines]
-    on_line = [test for test in in_file if mutant.line_name in test.lines[mutant.path]]
+    in_function = [test for test in in_file if not mutant.function.isdisjoint(test.lines[mutant.path])]
     chosen = []
-    for test in sorted((mutant.is_in_function and on_line) or in_file, key=lambda test: test.seconds):
+    for test in sorted(
+        in_function or in_file,
+        key=lambda test: (mutant.line_name not in test.lines[mutant.path], test.seconds),
+    ):
         if seconds <= 0:
             break
         chosen.append(test)
@@ -102,6 +114,13 @@ class Copy:
 
     def catch(self, mutant: Mutant, tests: Sequence[RecordedTest]) -> str:
         """Returns the first of the tests that fails with the mutant; empty if all pass."""
+        # Importing all files takes longer than most tests do, and those beside the module mostly suffice.
+        folder = Path("tests/unit", *Path(mutant.path).parent.parts[1:])
+        near = [test for test in tests if Path(test.file).parent == folder]
+        far = [test for test in tests if Path(test.file).parent != folder]
+        return self._run_listed(mutant, near) or self._run_listed(mutant, far)
+
+    def _run_listed(self, mutant: Mutant, tests: Sequence[RecordedTest]) -> str:
         if not tests:
             return ""
         listed = self._directory / "chosen.json"

@@ -14,7 +14,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.lab.loadgen import fetch
 from swarmlet.network.proxy import server as proxy_module
-from swarmlet.network.proxy.backends import BackendPool
+from swarmlet.network.proxy.backends import BackendPool, Route
 from swarmlet.network.proxy.server import PortProxy, listen
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.network.table import EndpointTable
@@ -508,3 +508,40 @@ async def test_a_node_that_listens_everywhere_publishes_on_ipv6_while_the_swarm_
     finally:
         await proxy.close()
         await server.kill()
+
+
+async def test_an_upload_is_held_back_while_its_task_does_not_read_and_then_arrives_whole(
+    proxy: PortProxy,
+) -> None:
+    port, may_read, size = free_port(), asyncio.Event(), 32 << 20
+
+    async def read_late(reader, writer):
+        await may_read.wait()
+        writer.write(b"%d" % len(await reader.read()))
+
+    server = await Server("late", read_late).start()
+    await proxy.apply(a_table(port, server.endpoint()))
+    reader, writer = await asyncio.open_connection(HOST, port)
+    writer.write(bytes(size))
+    writer.write_eof()
+    left = None
+    while left != (left := writer.transport.get_write_buffer_size()):
+        for _ in range(100):
+            await asyncio.sleep(0)
+
+    may_read.set()
+
+    assert left and await asyncio.wait_for(reader.readexactly(8), TIMEOUT_SECONDS) == b"%d" % size
+    writer.close()
+    await server.kill()
+
+
+async def test_whoever_waits_for_a_backend_is_woken_by_the_next_table() -> None:
+    pool = BackendPool()
+    waiting = asyncio.create_task(pool.changed())
+    await asyncio.sleep(0)
+
+    pool.update(Route())
+    await asyncio.sleep(0)
+
+    assert waiting.done()
