@@ -155,7 +155,7 @@ def test_the_machine_comes_back_and_gets_a_replica(host: Host) -> None:
     # A rebalance gives its task two minutes. An emulated machine needs much of that for its first container.
     on(host, "node3", "docker run --rm lab.invalid/nginx:alpine busybox true")
     on(host, "node1", on_page("swarmlet service rebalance"))
-    until(lambda: replicas(host, "Node") == list(NODES), "one replica each")
+    until_shown(host, "swarmlet service ps web --filter desired-state=running --format '{{.Node}}'", [*NODES])
     until_answers(host, "node3")
 
 
