@@ -108,6 +108,7 @@ async def _take_of_changes(lab: Commands, page: Page, origin: str) -> None:
     await page.go(origin)
     await page.sees("Whether shop_db still runs")
     await page.sees("Moved:")
+    await page.sees("One thing needs you")
     await page.until("!document.querySelector('.figures')?.innerText.includes('…')")
     await page.picture(PICTURES / "failover.png")
 
