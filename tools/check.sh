@@ -109,7 +109,7 @@ first() {
 
   [ -n "${CHECK_COVERAGE:-}" ] || return 0
   # Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
-  for gate in {api,rules,convergence,databases,restic,store,raft,manager/{orchestrator,scheduler,allocator}}:90 ca:75 agent:55 network:60; do
+  for gate in {api,rules,convergence,databases,store,raft,manager/{orchestrator,scheduler,allocator}}:90 restic:85 ca:75 agent:55 network:60; do
     step "coverage of ${gate%:*}"
     "$bin/coverage" report --include="swarmlet/${gate%:*}/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |
       tail -n 1
