@@ -46,6 +46,9 @@ _APPLETS = (
     "false",
 )
 
+FREE_SUBNET = "10.214.77.0/24"
+"""For a test's own network. An engine's bridge has a subnet of 10.213.0.0/16, by the id of its process."""
+
 
 class EngineMissing(Exception):
     """Why no engine can be had here."""

@@ -7,6 +7,7 @@ from swarmlet.api import networks, pb
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.networks.engine_networks import NETWORK_LABEL
 from tests.engine.daemons import Daemon, client, daemon, make_task, prepared, started, status_of
+from tests.engine.engine import FREE_SUBNET
 
 pytestmark = pytest.mark.engine
 
@@ -118,14 +119,10 @@ async def test_a_subnet_is_taken_over_from_a_network_that_only_ended_tasks_remem
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     runtime = daemon()
-    before = await started(
-        runtime, on(make_task(*SLEEPER), local_bridge("net-old", "net-old", "10.213.77.0/24"))
-    )
+    before = await started(runtime, on(make_task(*SLEEPER), local_bridge("net-old", "net-old", FREE_SUBNET)))
     await before.terminate()
 
-    after = await started(
-        runtime, on(make_task(*SLEEPER), local_bridge("net-new", "net-new", "10.213.77.0/24"))
-    )
+    after = await started(runtime, on(make_task(*SLEEPER), local_bridge("net-new", "net-new", FREE_SUBNET)))
 
     assert connected(client, status_of(after).container_id) == {"net-new"}
     await before.remove()
