@@ -19,7 +19,7 @@ from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.api.features import CAUSES_LEVEL
-from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
+from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_running, is_terminal
 from swarmlet.api.updatestate import CANNOT_ROLL_BACK
 from swarmlet.control.resources.revisions import (
     network_names,
@@ -122,7 +122,9 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> 
     """Keeps as many slots on the new revision as there are to be canaries, and holds once these run."""
     canaries = [slot for slot in judged if slot.progress in (Progress.CHANGING, Progress.DONE)]
     others = [slot for slot in judged if slot.progress in (Progress.OUTDATED, Progress.IDLE)]
-    wanted = s.service.spec.canary.tasks
+    paused = _tasks_on_paused_nodes(s, judged)
+    paused_canaries = sum(not s.revision.is_outdated(task) for task in paused)
+    wanted = s.service.spec.canary.tasks - paused_canaries
     if len(canaries) < wanted:
         canaries += _candidates(s, others)[: wanted - len(canaries)]
     is_held = s.service.update_status.state == pb.UPDATE_STATE_HELD
@@ -140,9 +142,19 @@ def _plan_canaries(s: PlanContext, judged: list[_Slot], plan: ReconcilePlan) -> 
     elif not is_held and not _is_monitor_over(s, canaries, plan):
         return
     elif not s.service.gate.rotated_secrets:
-        _hold_at_canaries(s, len(canaries), len(judged), plan)
+        _hold_at_canaries(s, len(canaries) + paused_canaries, len(judged) + len(paused), plan)
     elif failed := plan_rotation(s, [slot.slot for slot in others], plan):
         plan.edits.append(_set_status(s, pb.UPDATE_STATE_PAUSED, _reason(s, failed)))
+
+
+def _tasks_on_paused_nodes(s: PlanContext, judged: list[_Slot]) -> list[pb.Task]:
+    """Returns the running task of a global service on each node that takes no part in its update."""
+    if not s.is_global:
+        return []
+    taking_part = {slot.old.node_id for slot in judged}
+    tasks = sorted(s.view.tasks.find("service", s.service.id), key=age_order)
+    running = (task for task in tasks if is_running(task) and s.is_healthy(task))
+    return list({task.node_id: task for task in running if task.node_id not in taking_part}.values())
 
 
 def _candidates(s: PlanContext, outdated: list[_Slot]) -> list[_Slot]:

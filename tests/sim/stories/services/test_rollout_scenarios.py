@@ -123,6 +123,22 @@ async def test_a_global_service_keeps_its_canaries_while_nodes_come_and_go(stage
     await stage.until_updated(service_id)
 
 
+@story(workers=2)
+async def test_a_canary_on_a_paused_node_remains_one(stage: Scenario) -> None:
+    service_id = await held(stage, a_spec("agent", is_global=True, canary=1))
+    node = next(t.node_id for t in stage.running(service_id) if t.spec.container_spec.image == "ok:2")
+
+    await stage.set_node(node, availability=pb.NODE_AVAILABILITY_PAUSE)
+    await asyncio.sleep(10.0)
+
+    assert images(stage, service_id) == {"ok:1": 4, "ok:2": 1}
+    assert "held with 1 of 5 tasks" in stage.service(service_id).update_status.message
+
+    await stage.set_node(node, availability=pb.NODE_AVAILABILITY_ACTIVE)
+    await stage.update(service_id, promote=True)
+    await stage.until_updated(service_id)
+
+
 @story()
 async def test_a_wait_is_neither_cut_short_nor_begun_again_by_a_new_leader(stage: Scenario) -> None:
     service_id = await held(stage, a_spec("web", 3, canary=1, canary_wait_seconds=40.0))
