@@ -18,6 +18,8 @@ from swarmlet.store.tables import Tables
 STEPS_MAX = 8
 _LATE_NS = 10**9
 """A change that was under way during a step may still have a time of the clock before it."""
+_COMMIT_NS_MAX = 30 * 10**9
+"""How long after a step such a change can be stored."""
 
 Dated = pb.Task | pb.Service | pb.Node
 
@@ -80,7 +82,10 @@ class ClockSteps:
         since_ns = 0
         for index, before_ns, by_ns in self._newest_first:
             if owner.version.index > index:
-                if before_ns + by_ns <= at_ns <= latest_ns + _LATE_NS:
+                after_ns = before_ns + by_ns
+                # The owner changed later, and yet at an earlier time: a clock went back that no leader saw.
+                is_set_back = latest_ns + _LATE_NS < after_ns and abs(latest_ns - before_ns) > _COMMIT_NS_MAX
+                if (is_set_back or after_ns <= at_ns) and at_ns <= latest_ns + _LATE_NS:
                     break
                 latest_ns = before_ns
             since_ns += by_ns

@@ -41,6 +41,12 @@ def a_task(created, updated, index):
         ([(10, 0, -600)], (-5, -5, 5), -605),
         ([(10, 0, -600)], (-5, -590, 15), -605),
         ([(10, 0, -600)], (-5, -5, 15), -5),
+        # The change was under way during the step.
+        ([(10, 0, 600)], (-5, 3, 15), 595),
+        # The clock went back after the step, during a reboot, so no leader has recorded that.
+        ([(10, 0, 600)], (100, 105, 15), 100),
+        ([(10, 0, -600)], (-5000, -4995, 15), -5000),
+        (AHEAD_AND_BACK, (-5000, -4995, 25), -5000),
         (AHEAD_AND_BACK, (-5, 110, 25), -5),
         (AHEAD_AND_BACK, (650, 110, 25), 50),
         (AHEAD_AND_BACK, (105, 110, 25), 105),
