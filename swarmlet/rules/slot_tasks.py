@@ -124,7 +124,7 @@ class SlotTasks:
     @cached_property
     def has_lost_task(self) -> bool:
         """Whether a task ran when its node went down, and may still do so."""
-        return any(t.status.state == pb.TASK_STATE_RUNNING and t.HasField("node_lost_at") for t in self.tasks)
+        return any(map(is_lost, self.tasks))
 
     @cached_property
     def next_run(self) -> datetime | None:
@@ -214,6 +214,11 @@ def has_failed(task: pb.Task) -> bool:
 
 def has_timed_out(task: pb.Task) -> bool:
     return bool(task.status.closed_ports.ports)
+
+
+def is_lost(task: pb.Task) -> bool:
+    """Whether the task ran when its node fell silent, and nothing has been heard of it since."""
+    return task.status.state == pb.TASK_STATE_RUNNING and task.HasField("node_lost_at")
 
 
 def ended_by_itself(task: pb.Task) -> bool:

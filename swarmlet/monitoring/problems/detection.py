@@ -22,7 +22,7 @@ from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.copies import REMEDY
 from swarmlet.rules.dependencies import awaited_service_of
-from swarmlet.rules.slot_tasks import Phase, SlotTasks
+from swarmlet.rules.slot_tasks import Phase, SlotTasks, is_lost
 from swarmlet.rules.volumes import volume_names
 from swarmlet.rules.waits import Wait
 
@@ -202,9 +202,9 @@ def health_of(
             # It has succeeded in the end, so its failed attempts are no news.
             continue
         failures += (task for task in failed_tasks(slot) if task.spec_version.index == service["version"])
-        explaining += (
-            t for t in slot.errors if t.spec_version.index == service["version"] or is_desired_up(t)
-        )
+        # A lost node has its own problem, and the replacement has its time to start.
+        errors = (t for t in slot.errors if slot.awaited is None or not is_lost(t))
+        explaining += (t for t in errors if t.spec_version.index == service["version"] or is_desired_up(t))
     own = (task for task in failures if is_job or not task.status.interrupted)
     health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own)
     last = max((task for task in reversed(explaining) if task.status.err), key=since_of, default=None)

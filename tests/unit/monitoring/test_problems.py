@@ -95,6 +95,14 @@ def test_a_service_on_a_silent_node_is_not_said_to_have_stopped():
     assert judged(service, lost, an_unplaced_task(service))[:2] == (CRITICAL, "db does not run")
 
 
+@pytest.mark.parametrize("age", [72, 600])
+def test_the_replacement_of_a_lost_task_has_its_time_to_start_however_old_that_was(age):
+    service = a_service("web")
+    lost = task_of(service, "running", desired="shutdown", ago=age, error="node down", node_lost_at=NOW)
+
+    assert judged(service, lost, task_of(service, "preparing", node="two")) is None
+
+
 def test_what_does_not_run_says_why_in_full() -> None:
     service = a_service("web", replicas=2)
     reason = "No such image: web:typo " * 50
