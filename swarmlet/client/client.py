@@ -294,12 +294,12 @@ class Client:
                 return method(request, timeout=max(0.001, min(left, ATTEMPT_TIMEOUT_SECONDS)))
             except CallFailed as error:
                 if error.code() not in _REPEATABLE:
-                    raise self.explain(error) from None
+                    raise self.explain(error, is_write=is_write) from None
                 if is_write and error.code() is StatusCode.DEADLINE_EXCEEDED:
                     # This attempt may have made the change, even if a later one did not.
                     unknown = error
                 if self.is_permanent(error) or not attempts.pause():
-                    raise self.explain(unknown or error) from None
+                    raise self.explain(unknown or error, is_write=is_write) from None
 
     def is_permanent(self, error: CallFailed) -> bool:
         """Whether a majority or the daemon is gone, which lasts, and the user did not ask to wait for it."""
@@ -308,7 +308,7 @@ class Client:
         _, failed_seconds_ago = self._address.failure()
         return (is_lost or failed_seconds_ago > RESTART_SECONDS) and not self._is_patient
 
-    def explain(self, error: CallFailed) -> CliError:
+    def explain(self, error: CallFailed, *, is_write: bool = True) -> CliError:
         """The error that tells the user why a call failed."""
         if error.code() is StatusCode.UNAVAILABLE or self._address.failure()[0]:
             try:
@@ -316,7 +316,8 @@ class Client:
             except CliError as unreachable:
                 return unreachable
         if error.code() is StatusCode.DEADLINE_EXCEEDED and error.details() == _GRPC_DEADLINE:
-            return DaemonError("no answer in time; the change may or may not have been made", error.code())
+            advice = "the change may or may not have been made" if is_write else "try again"
+            return DaemonError(f"no answer in time; {advice}", error.code())
         if error.code() is StatusCode.UNIMPLEMENTED:
             return DaemonError(TOO_OLD, error.code())
         error_type = NotFound if error.code() is StatusCode.NOT_FOUND else DaemonError

@@ -98,6 +98,19 @@ def test_a_lost_majority_is_waited_for_when_the_user_asks_for_patience(daemon: F
     assert len(daemon.asked(pb.ListServicesRequest)) == 3
 
 
+@pytest.mark.parametrize(
+    ("method", "command", "may_be_done"),
+    [("ListServices", ("ls",), False), ("CreateService", ("create", "-d", "nginx"), True)],
+)
+def test_only_a_write_that_times_out_may_have_changed_something(daemon, method, command, may_be_done):
+    daemon.fail(method, *[(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")] * 1000)
+
+    result = daemon.run("--timeout", "300ms", "service", *command)
+
+    assert "no answer in time" in result.stderr
+    assert ("the change may or may not have been made" in result.stderr) == may_be_done
+
+
 def test_a_write_that_may_be_done_is_never_called_undone(daemon: FakeDaemon) -> None:
     daemon.fail("CreateService", UNKNOWN, *[GONE] * 1000)
 
