@@ -122,6 +122,7 @@ def shrink(outcome: Outcome, options: argparse.Namespace) -> Outcome:
         shrinking = Shrinking(schedule, outcome.violations, seconds=options.shrink_minutes * 60)
         small = shrinking.run()
         small_outcome = play(small)
+    options.out.mkdir(parents=True, exist_ok=True)
     path = options.out / f"sim-{small.kind}-{small.seed}.json"
     path.write_text(small.to_json() + "\n")
     say(
