@@ -26,6 +26,7 @@ from swarmlet.lab.cluster import Lab
 from tests.sshd import SSH, SSHD, Laptop, make_key, running_sshd
 
 SECONDS_MAX = 2.0
+FOLLOWER_TIMEOUT_SECONDS = 30.0
 COMMANDS = {"a listing": "service ls", "a change": "config create {name} /etc/passwd"}
 CONNECTIONS = {"with a shared connection": True, "without a shared connection": False}
 
@@ -82,8 +83,20 @@ async def _first_command(lab: Lab, laptop: Laptop, context: str, line: str, *, i
     await swarmlet(line)
     seconds = monotonic() - began
     await lab.heal(leader)
+    await _until_follower(lab, leader)
     await lab.wait_ready(node.name for node in lab.live_managers())
     return seconds
+
+
+async def _until_follower(lab: Lab, name: str) -> None:
+    """Waits until a former leader knows its successor. Before that, the next round would take it for one."""
+    node = lab.layout.node(name)
+    async with asyncio.timeout(FOLLOWER_TIMEOUT_SECONDS):
+        while True:
+            info = await lab.info_of(node)
+            if info is not None and info.leader_id not in ("", node.node_id):
+                return
+            await asyncio.sleep(0.05)
 
 
 def main() -> int:
