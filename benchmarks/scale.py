@@ -135,6 +135,8 @@ async def judge_downs(report: Report, leader: Leader, agents: asyncio.subprocess
     report.figure("nodes called down", len(leader.downs))
     wronged = [name for name in leader.downs if silent[name] < GRACE_SECONDS]
     report.figure("nodes called down that had sent in time", len(wronged), at_most=0)
+    if wronged:
+        report.figure("their shortest silence", min(silent[name] for name in wronged), unit="s")
 
 
 async def timed(report: Report, what: str, work: Awaitable[object], *, at_most: float | None = None) -> None:
