@@ -356,6 +356,13 @@ class Daemons:
         self._by_name[name].kill()
         self._by_name[name].wait()
 
+    def lose_power(self) -> None:
+        """Ends all daemons and their tasks."""
+        cluster.end_processes(self.directory)
+        # A dying daemon's socket accepts connections until its last thread has gone.
+        for name in self._by_name:
+            self.kill(name)
+
     def stop(self, name: str) -> int:
         """Stops the daemon in order; returns its exit status."""
         self._by_name[name].terminate()

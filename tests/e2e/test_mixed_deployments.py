@@ -6,7 +6,6 @@ import sys
 
 import pytest
 
-from swarmlet.lab import cluster
 from tests.released import sources
 
 STACK = "services: {web: {image: none, command: sleep 3600, environment: {V: '%s'}, stop_signal: SIGKILL}}"
@@ -74,7 +73,7 @@ def test_a_stack_of_the_last_release_boots_in_order_under_a_new_leader(daemons, 
     manager.until(lambda: starts.exists() and len(starts.read_text().splitlines()) == 2, "both tasks")
     deploy_file(manager, stack)
 
-    cluster.end_processes(daemons.directory)
+    daemons.lose_power()
     ready.unlink()
     manager = daemons.ready("manager1")
     daemons.ready("manager2", build=released)
