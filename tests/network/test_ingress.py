@@ -302,6 +302,22 @@ async def test_connections_to_a_task_that_is_gone_are_reset(
             again(held)
 
 
+@pytest.mark.parametrize("preserves_source", [False, True])
+async def test_a_connection_that_was_given_up_is_reset_even_if_its_task_has_returned(
+    built: Mesh, preserves_source: bool
+) -> None:
+    port = built.port(PORT, "red", preserves_source=preserves_source)
+    await built.publish(port)
+    with built.client.connect(built.address_of("one"), PORT) as held:
+        again(held)
+
+        await built.publish(built.port(PORT, "green", preserves_source=preserves_source))
+        await built.publish(port)
+
+        with pytest.raises(ConnectionResetError):
+            again(held)
+
+
 async def test_a_port_on_one_address_is_published_there_alone(built: Mesh, container: Client) -> None:
     await built.publish(
         built.port(PORT, "red", host_address=built.address_of("one")),

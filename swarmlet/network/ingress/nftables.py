@@ -91,6 +91,9 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
         "add set ip TABLE preserved { type inet_proto . inet_service; }",
         *(f"add set ip TABLE {name} {{ type inet_proto . inet_service; counter; }}" for name in COUNTED),
         "add chain ip TABLE arriving { type nat hook prerouting priority -100; }",
+        # Conntrack takes a connection that it has forgotten for a new one. Balanced again, it would live on
+        # if its turn led to the same task. This leaves it to `refuse`.
+        "add rule ip TABLE arriving tcp flags & syn == 0 accept",
         f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @preserved '
         f"ct mark set {_PRESERVED}",
         f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @connections',
