@@ -13,11 +13,13 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
+from swarmlet.control.agents import request_each
 from swarmlet.manager.agent_rpc import AgentRpc
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.logbroker import LogBroker
 from swarmlet.runtime.base import Execution
 from tests.builders import NOW, a_node, a_service, a_task, make_store
+from tests.sim.harness.world.clock import run_virtually
 from tests.simulated import SimulatedController
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading, stored
 from tests.unit.manager.dispatcher.wire import NODE, _caller_is_the_node, agent_at, serving
@@ -173,6 +175,20 @@ async def test_a_node_that_is_down_leaves_or_keeps_silent_is_an_error(
         with pytest.raises(Unavailable, match="it was disconnected"):
             await asking
         assert not calls._calls
+
+
+def test_a_node_that_counts_its_disk_usage_is_awaited_for_ten_minutes() -> None:
+    node = a_node()
+    store = make_store(node)
+    request = pb.AgentCall(disk_usage=pb.DiskUsageCall())
+
+    async def ask() -> list[pb.NodeDiskUsage]:
+        async with leading(store) as dispatcher:
+            calls = AgentRpc(dispatcher.sessions, rng=random.Random(1))
+            await FakeAgent(dispatcher, node.id).connect(heartbeat_seconds=5)
+            return [each async for each in request_each(store.view, calls, request, lambda a: a.disk_usage)]
+
+    assert run_virtually(ask) == [pb.NodeDiskUsage(node_id=node.id, error="it did not answer within 600 s")]
 
 
 async def test_only_calls_with_images_and_volumes_count_as_bulk_transfers() -> None:
