@@ -39,7 +39,7 @@ PROBATION_SECONDS: Final = (0.0, 8.0, 16.0, 32.0, 64.0, 120.0)
 FORGET_SECONDS: Final = 300.0
 """After this long without a failure, the next ejection of a path counts as its first."""
 REPORT_SECONDS: Final = 10.0
-"""How long a path must have been failing before the managers are told."""
+"""How long a path must fail before the managers are told. One on probation must then answer for as long."""
 REPORTS_MAX: Final = 64
 STALL_SECONDS: Final = 3.0
 """If this process has stood still for so long, its whole host may have, unnoticed by its probes."""
@@ -99,6 +99,8 @@ class _Failures:
             self.answers_since = now
         if now - self.answers_since >= self.probation_seconds:
             self.is_ejected = self.is_reported = False
+        elif now - self.answers_since >= REPORT_SECONDS:
+            self.is_reported = False
 
     def suspend(self, now: float, in_round: int) -> None:
         """Drops the verdict on a path that is not probed. A probation stays."""

@@ -255,6 +255,20 @@ def test_a_path_is_reported_once_it_has_lasted_and_until_it_answers_even_without
     assert node.reports == [[("there", False)], []]
 
 
+def test_a_path_on_probation_is_reported_while_it_flaps_but_not_after_it_has_answered_for_ten_seconds():
+    node = Node(a_table())
+
+    async def story():
+        for pause in (60, 60, 5, 5, 5, 12):
+            await node.silence(5)
+            await asyncio.sleep(pause)
+
+    node.run(story)
+
+    assert node.reports == [[("there", False)], []]
+    assert node.used == ["here"]
+
+
 def test_a_node_without_a_session_does_not_blame_the_others():
     node = Node(a_table(), silent=["there"])
     node.is_cut_off = True
