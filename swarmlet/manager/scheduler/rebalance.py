@@ -16,6 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.budget import Budget, Missing, until
+from swarmlet.manager.orchestrator.dependencies import runs_once
 from swarmlet.manager.orchestrator.tasks import is_over, mode_of, new_task, stop, time_of
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
@@ -145,6 +146,10 @@ class _Pass:
     def _takes_part(self, replicas: Replicas) -> Generator[Edit, None, bool]:
         """Whether tasks of the service may be moved in this pass. If not, stores why for the user."""
         service = replicas.service
+        if runs_once(service) and not replicas.tasks:
+            if replicas.is_requested:
+                yield _end(service, pb.RebalanceResult())
+            return False
         is_updated = service.update_status.state in (*UPDATING, *PAUSED) or is_held_back(service)
         failed = None if is_updated else self._failed_successor(replicas)
         if failed is not None:

@@ -195,6 +195,14 @@ def test_a_request_says_once_what_it_waits_for_and_is_looked_at_every_five_secon
     assert second.outcome() == ([], 5)
 
 
+def test_a_request_does_not_wait_for_a_migration_that_has_completed():
+    migrate, task = spread_over("migrate", "a")
+    migrate.dependencies.must_complete = True
+    task.desired_state, task.status.state = pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_COMPLETE
+
+    assert RebalanceState(*nodes("ab"), migrate, task).acts() == ["end migrate"]
+
+
 def test_a_request_waits_for_a_replica_that_starts():
     web = spread_over("web", "aaa")
     web[1].status.state = pb.TASK_STATE_STARTING
