@@ -48,8 +48,8 @@ def consensus_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Prob
             "elections",
             "The managers keep electing new leaders",
             f"In the last 10 minutes a leader fell silent {len(leaders)} times: {listed}. "
-            f"Check the network and the load of these hosts{advice}.",
-            advice="Changes wait during each election. Services keep running.",
+            "Changes wait during each election. Services keep running.",
+            advice=f"Check the network and the load of these hosts{advice}.",
         )
 
 
@@ -61,6 +61,6 @@ def _slow_disk_problem(disk: Row, name: str) -> Problem:
         f"slow-disk-{disk['id']}",
         f"The disk of manager {name} is slow",
         f"In the last 10 minutes {syncs} of its Raft log took over 0.5 s, the longest {disk['longest']} s. "
-        "Put its state directory (--state-dir) on a faster disk, or move tasks that write much off it.",
-        advice="Every change to the swarm waits for the disks of a majority of the managers.",
+        "Every change to the swarm waits for the disks of a majority of the managers.",
+        advice="Put its --state-dir on a faster disk, or move tasks that write much off that disk.",
     )

@@ -389,7 +389,8 @@ def task_advice(name: str, health: Health) -> str:
 def _first_step(name: str, health: Health) -> str:
     if health.inactive_nodes:
         commands = (f'"swarmlet node update --availability active {each}"' for each in health.inactive_nodes)
-        return f"Let the node with the data take tasks again: {', '.join(sorted(commands))}."
+        again = f"Let the node with the data take tasks again: {', '.join(sorted(commands))}."
+        return f'{again} Or take a volume to another node with "swarmlet volume move".'
     if health.waits_for_data:
         return 'Provide what the task waits for. "swarmlet volume ls" shows where its data is.'
     if health.unplaced:

@@ -42,7 +42,7 @@ def gap_problem(nodes: Collection[Row], now: float, heartbeat_seconds: float = 0
     advice = (
         f"Check {link}, and whether a server pauses, as for a snapshot. To sit out such gaps, run "
         f'"swarmlet swarm update --dispatcher-heartbeat {period_seconds}s"; a lost node is then replaced '
-        f"after {3 * period_seconds} s."
+        f"after {3 * period_seconds} s. That does not help if the gaps were power losses or reboots."
     )
     since = min(gaps[GAPS_MIN - 1]["ended"] for gaps in repeated.values())
     follows = {node["id"]: Fault.DOWN for node in nodes if node["name"] in repeated}

@@ -29,7 +29,7 @@ def test_a_disk_that_is_slow_repeatedly_or_hangs_is_named():
 
     assert slow.title == "The disk of manager manager1 is slow"
     assert "3 syncs of its Raft log took over 0.5 s, the longest 0.7 s" in slow.reason
-    assert "--state-dir" in slow.reason
+    assert "--state-dir" in slow.advice
     assert hanging.title == "The disk of manager manager2 is slow"
 
 
@@ -37,15 +37,15 @@ def test_repeated_elections_name_the_leaders_and_a_longer_timeout():
     (problem,) = problems(silent_leader_ids=["b", "a", "b"])
 
     assert "3 times: manager2 (2), manager1 (1)" in problem.reason
-    assert '"swarmlet swarm update --election-timeout 5s"' in problem.reason
+    assert '"swarmlet swarm update --election-timeout 5s"' in problem.advice
 
 
 def test_no_timeout_is_advised_that_would_be_refused():
     (longer,) = problems(8.0, silent_leader_ids=["a"] * 3)
     (longest,) = problems(10.0, silent_leader_ids=["a"] * 3)
 
-    assert "--election-timeout 10s" in longer.reason
-    assert "--election-timeout" not in longest.reason
+    assert "--election-timeout 10s" in longer.advice
+    assert "--election-timeout" not in longest.advice
 
 
 def test_they_are_among_the_problems_of_the_swarm():
