@@ -3,18 +3,20 @@
 This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
 again under a new id, and removes claims that protect no data. It also claims the volumes without a name that
 the tasks of pinned services report, the folders of projects to which tasks have written, and the paths
-in which pinned services had data before they were pinned.
+in which pinned services had data before they were pinned. After a user's claim, it replaces the tasks that
+use other copies.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
+from swarmlet.manager.orchestrator.slot import evict
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.project_files import folder_names
@@ -37,12 +39,16 @@ from swarmlet.store.volumes import (
     missing_uses,
     placement_of,
     record_uses,
+    users_elsewhere,
     users_of,
     write_claim,
     writers_of,
     written_copies,
 )
 from swarmlet.store.watch import ObjectChange
+
+EVICTION_POLL = timedelta(seconds=1)
+"""The end of a task that has not run yet does not wake this controller."""
 
 
 class VolumeClaims:
@@ -80,10 +86,14 @@ class VolumeClaims:
                 reconciled = filter(None, (_reconcile_claim(view, c) for c in claims))
                 uses = [*_new_uses(view, name), *_ended_uses(view, name, now)]
                 if is_path(name):
-                    return ReconcilePlan([*reconciled, *_path_adoptions(view, name), *uses])
-                return ReconcilePlan(
-                    [*reconciled, *_adoptions(view, name), *_gather_folder(view, name, now), *uses]
-                )
+                    adoptions = [*_path_adoptions(view, name)]
+                else:
+                    adoptions = [*_adoptions(view, name), *_gather_folder(view, name, now)]
+                plan = ReconcilePlan([*reconciled, *adoptions, *uses])
+                for claim in claims:
+                    if claim.evicts_tasks:
+                        _evict(view, claim, now, plan)
+                return plan
             case ("service", service_id):
                 tasks = view.tasks.find("service", service_id)
                 slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
@@ -100,6 +110,20 @@ class VolumeClaims:
                 )
             case _:
                 return ReconcilePlan(others=list(self.all_keys(view)))
+
+
+def _evict(view: Tables, claim: pb.VolumeClaim, now: datetime, plan: ReconcilePlan) -> None:
+    """Replaces the tasks on other nodes: their successors would not see what they write.
+
+    Only a user's claim does that. After any other, such a task may have the newest data.
+    """
+    spec = claim.spec
+    tasks = [] if spec.released else users_elsewhere(view, VolumeKey(spec.name, spec.replica), spec.node_id)
+    if tasks:
+        plan.edits.extend(evict(view, task, now) for task in tasks)
+        plan.requeue_at(now + EVICTION_POLL)
+    else:
+        plan.edits.append(_end_eviction(claim))
 
 
 def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
@@ -276,6 +300,14 @@ def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id
     node = tx.get(pb.Node, node_id)
     if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
         write_claim(tx, key, node, has_data=True)
+
+
+@edit
+def _end_eviction(tx: Transaction, seen: pb.VolumeClaim) -> None:
+    claim = tx.get(pb.VolumeClaim, seen.id)
+    if claim is not None and claim.spec == seen.spec:
+        with tx.edit(claim) as changed:
+            changed.evicts_tasks = False
 
 
 @edit

@@ -28,9 +28,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.control.agents import AgentCaller, InputPipe, TransientError
 from swarmlet.control.operations.volume_calls import call_node, complete_call
 from swarmlet.control.operations.volume_moves import check_still_fits
-from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot import replace
-from swarmlet.manager.orchestrator.tasks import stop
+from swarmlet.manager.orchestrator.slot import evict
 from swarmlet.rules.volumes import VolumeKey, is_moving
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
@@ -176,13 +174,7 @@ class _Move:
                         # The source's data is not needed, and the orchestrator replaces its tasks.
                         return
                     raise FailedPrecondition(f"node {self._source_hostname} is down")
-                await self._store.batch(
-                    stop(task.id, self._now())
-                    if task.one_off
-                    else replace(PlanContext(view, service, self._now()), task, ignores_budget=True)
-                    for task in users
-                    if is_desired_up(task) and (service := view.services.get(task.service_id)) is not None
-                )
+                await self._store.batch(evict(view, t, self._now()) for t in users if is_desired_up(t))
                 await watcher.changed()
 
     def _users_on_source(self) -> list[pb.Task]:

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import is_desired, is_running
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import folder_names, is_folder
 from swarmlet.rules.storage import Storage, name_for, path_names, storages, unnamed_storages
@@ -184,6 +184,11 @@ def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: s
 def users_of(view: Tables, key: VolumeKey) -> list[pb.Task]:
     """The tasks, also ended ones, that follow the claim of this volume."""
     return [task for task in view.tasks.find("local_volume", key.name) if key in claimable_keys(view, task)]
+
+
+def users_elsewhere(view: Tables, key: VolumeKey, node_id: str) -> list[pb.Task]:
+    """The tasks that follow the claim of this volume, but use another copy than that node's, or will."""
+    return [task for task in users_of(view, key) if is_desired_up(task) and task.node_id not in ("", node_id)]
 
 
 def writers_of(view: Tables, name: str) -> list[pb.Task]:

@@ -241,5 +241,4 @@ def test_restored_swarm_does_not_start_the_database_on_the_copy_that_a_move_left
     shop.assert_serves_all_rows_on(new)
 
     lab.swarmlet("volume", "claim", "--force", "shop_data", old)
-    lab.swarmlet("service", "restart", "shop_db", timeout=180)
-    assert [task["Node"] for task in lab.tasks("shop_db")] == [old]
+    shop.until(lambda: [task["Node"] for task in lab.tasks("shop_db")] == [old], "it runs on the chosen copy")

@@ -4005,9 +4005,12 @@ class VolumeClaim(_message.Message):
     USES_FIELD_NUMBER: _builtins.int
     CHOSEN_AT_FIELD_NUMBER: _builtins.int
     UNUSED_SINCE_FIELD_NUMBER: _builtins.int
+    EVICTS_TASKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     has_data: _builtins.bool
     """The volume has been seen on the node, or a user chose the node. Until then the claim ends with its tasks."""
+    evicts_tasks: _builtins.bool
+    """A user has chosen this node while tasks used other copies. Set until the leader has replaced them."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -4056,10 +4059,11 @@ class VolumeClaim(_message.Message):
         uses: _abc.Iterable[Global___VolumeUse] | None = ...,
         chosen_at: _timestamp_pb2.Timestamp | None = ...,
         unused_since: _timestamp_pb2.Timestamp | None = ...,
+        evicts_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "move", b"move", "owner", b"owner", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_at", b"chosen_at", "created_at", b"created_at", "evicts_tasks", b"evicts_tasks", "has_data", b"has_data", "id", b"id", "move", b"move", "owner", b"owner", "pending_marks", b"pending_marks", "spec", b"spec", "unused_since", b"unused_since", "updated_at", b"updated_at", "uses", b"uses", "version", b"version", "voided_marks", b"voided_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

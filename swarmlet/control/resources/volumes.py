@@ -34,6 +34,7 @@ from swarmlet.store.volumes import (
     is_superseded,
     marks_of,
     placement_of,
+    users_elsewhere,
     users_of,
     without_former,
     write_claim,
@@ -72,21 +73,21 @@ class Volumes(ControlBase):
             if is_path(key.name):
                 _check_path_claim(view, key, node, is_forced=request.force)
             _check_claim(view, key, node, is_forced=request.force or is_path(key.name))
-            elsewhere = [t for t in users_of(view, key) if is_serving(view, t) and t.node_id != node.id]
+            elsewhere = users_elsewhere(view, key, node.id)
             warnings[:] = [
-                f"{name} keeps using another node's copy until its tasks are replaced: "
-                f'"swarmlet service restart {name}"'
+                f"the tasks of {name} that use another node's copy are replaced now"
                 for name in sorted({task.service_name for task in elsewhere})
             ]
             marks = marks_of(view, key.name, node)
             owner = request.owner if request.HasField("owner") else None
             write_claim(transaction, key, node, has_data=True, owner=owner)
             written = transaction.get(pb.VolumeClaim, key.claim_id)
-            if marks and written is not None:
-                with transaction.edit(written) as changed:
+            assert written is not None
+            with transaction.edit(written) as changed:
+                changed.evicts_tasks = bool(elsewhere)
+                if marks:
                     changed.voided_marks[:] = [mark.id for mark in marks]
-            elif is_path(key.name) and written is not None:
-                with transaction.edit(written) as changed:
+                elif is_path(key.name):
                     changed.chosen_at.FromDatetime(self.now())
 
         index = await self._commit(request.operation_id, claim)

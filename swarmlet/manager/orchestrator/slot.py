@@ -27,9 +27,10 @@ from swarmlet.manager.orchestrator.tasks import (
     shut_down,
     slot_is_free,
     start_prepared,
+    stop,
     time_of,
 )
-from swarmlet.manager.reconcile import ReconcilePlan, edit
+from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.placement.overlap import exclude_each_other, guarded_share
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.departure import HEARTBEAT_FAILURE
@@ -37,7 +38,7 @@ from swarmlet.rules.revision import Revision, is_held_back, is_unseen
 from swarmlet.rules.slot_tasks import SlotTasks, age_order, may_follow
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.store.store import Transaction
-from swarmlet.store.tables import data_of, slot_key
+from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.volumes import claimed_keys
 
 STOP_WAIT_MAX = timedelta(minutes=1)
@@ -294,6 +295,14 @@ def replace(
     is_still_up = any(each.id == current.takes_place_of and is_desired_up(each) for each in slot)
     task.takes_place_of = waits_for or (current.takes_place_of if is_still_up else "")
     tx.create(task)
+
+
+def evict(view: Tables, task: pb.Task, now: datetime) -> Edit:
+    """Takes a task off a copy of its data for a user's sake, whatever its restart policy and its budget."""
+    service = view.services.get(task.service_id)
+    if task.one_off or service is None:
+        return stop(task.id, now)
+    return replace(PlanContext(view, service, now), task, ignores_budget=True)
 
 
 @edit

@@ -43,11 +43,36 @@ def volume_problems(
         tasks = tasks_of.get(service["id"], {}).values()
         left = [volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed]
         found = chain(
+            _superseded_in_use(service, tasks, nodes),
             _unshared_folders(service, holders, users),
             _problems(service, tasks, nodes, holders, claimed),
             _left_unnamed(service, left),
         )
         yield from islice(found, 1)
+
+
+def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row]) -> Iterator[Problem]:
+    """Up to release 0.6, a claim for another node let the tasks run on."""
+    if service["mode"] != "replicated" or service["ignoresClaims"]:
+        return
+    for task in tasks:
+        node = nodes.get(task.get("node", ""))
+        if node is None or not task["state"] == task["desired"] == "running":
+            continue
+        for name in sorted(node["superseded"].keys() & task.get("volumes", ())):
+            yield Problem(
+                CRITICAL,
+                "volume",
+                service["id"],
+                f"{service['name']} runs on a superseded copy of its data",
+                f"Volume {name} on {node['name']} was {node['superseded'][name]}. What the service writes "
+                "there is in no backup, and its next task will not see it.",
+                advice=(
+                    f'To keep this copy: "swarmlet volume claim --force {name} {node["name"]}". '
+                    f'To change to the other one: "swarmlet service restart {service["name"]}".'
+                ),
+                cause_id="superseded",
+            )
 
 
 def _unshared_folders(
@@ -64,8 +89,8 @@ def _unshared_folders(
                 f"Volume {name} has data on {written}, and is used on {using or 'no node'}. "
                 "Each copy is kept, but a task sees only that of its node.",
                 advice=(
-                    f'To run all tasks on one copy: "swarmlet volume claim {name} NODE", then restart the '
-                    'services; "swarmlet volume export --node" gets the others. If the data does not matter, '
+                    f'To run all tasks on one copy: "swarmlet volume claim {name} NODE"; '
+                    '"swarmlet volume export --node" gets the others. If the data does not matter, '
                     "list the folder below x-swarmlet.files."
                 ),
                 cause_id="unshared",
@@ -109,10 +134,7 @@ def _problems(
     claimed: set[str],
 ) -> Iterator[Problem]:
     def problem(severity: str, title: str, reason: str, volume: str, since: float = 0) -> Problem:
-        advice = (
-            f'Choose the copy to keep with "swarmlet volume claim {volume} NODE", '
-            f'then run "swarmlet service restart {service["name"]}".'
-        )
+        advice = f'Choose the copy to keep with "swarmlet volume claim {volume} NODE".'
         if service["replicas"] != 1:
             advice = f'"swarmlet volume ls --filter name={volume}" shows where the data is.'
         return Problem(severity, "volume", service["id"], title, reason, since, advice)

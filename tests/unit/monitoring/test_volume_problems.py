@@ -10,10 +10,12 @@ from tests.builders import NOW, a_node, a_service, a_task
 CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
 
 
-def titles(*more, holders="ab", left_on="", unnamed=(), written=None):
+def titles(*more, holders="ab", left_on="", unnamed=(), written=None, superseded=""):
     nodes = [a_node(name, id=name) for name in "ab"]
     for node in nodes:
         node.description.volumes.names.extend(["data"] if node.id in holders else [])
+        if node.id in superseded:
+            node.description.volumes.superseded.add(name="data")
         if written is not None and node.id in holders:
             node.description.volumes.folders.add(name="data", is_written=node.id in written)
     nodes[0].description.volumes.unnamed.extend(unnamed)
@@ -33,6 +35,11 @@ def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
     assert titles(holders="b") == []
     assert titles() == ["Volume data of db is on 2 nodes"]
     assert titles(CLAIM) == []
+
+
+def test_task_that_runs_on_a_superseded_copy_is_a_problem():
+    assert titles(CLAIM, superseded="a") == []
+    assert titles(CLAIM, superseded="b") == ["db runs on a superseded copy of its data"]
 
 
 def test_folder_of_a_project_is_a_problem_only_if_tasks_do_not_see_its_data():

@@ -201,7 +201,10 @@ def rm(options: GlobalOptions, args: tuple[str, ...], node: str) -> None:
 )
 @click.pass_obj
 def claim(options: GlobalOptions, args: tuple[str, ...], replica: int | None, force: bool) -> None:
-    """Choose the node whose copy of a volume or path the services use"""
+    """Choose the node whose copy of a volume or path the services use
+
+    Tasks that use another node's copy are replaced at once. What they have written stays in that copy.
+    """
     client = options.connect()
     request = pb.ClaimVolumeRequest(name=args[0], node=args[1], replica=replica or 0, force=force)
     warn(client.write(client.control.ClaimVolume, request).warnings, "WARNING: ")

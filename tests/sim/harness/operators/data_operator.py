@@ -79,8 +79,7 @@ class DataOperator(StackOperator):
         # Without --force, a released volume may be claimed for a node that has no copy.
         if force or (self._claim().spec.released and VOLUME not in self._engines()[node].volumes):
             self._volumes.claim_forced(node, self._assigned())
-        if not (await self._run("volume", "claim", *["--force"] * force, VOLUME, node)).status:
-            await self._run("service", "restart", "--detach", DB)
+        await self._run("volume", "claim", *["--force"] * force, VOLUME, node)
 
     async def run(self, service: str, command: list[str]) -> None:
         await self._run("service", "run", f"{STACK}_{service}", *command)

@@ -102,6 +102,27 @@ def tell(tmp_path):
     return run
 
 
+@pytest.mark.parametrize(
+    "flags",
+    ["--pin-volumes", "", "--pin-volumes --restart-condition none", "--pin-volumes --max-unavailable 1"],
+)
+def test_a_claim_of_another_copy_replaces_the_tasks_that_would_go_on_writing_to_this_one(tell, flags):
+    async def story(shop):
+        await shop.run("volume move d w1")
+        await shop.at_rest()
+
+        said = await shop.run("volume claim --force d w0")
+        await shop.world.until(lambda: shop.places() == STAYED, 30.0)
+
+        assert "the tasks of db that use another node's copy are replaced now" in said
+        assert shop.places() == STAYED
+        assert shop.started == ["db", "db"]
+        assert not any(claim.evicts_tasks for claim in shop.view.volume_claims)
+        assert "All is well" in await shop.run("status")
+
+    tell(story, flags=flags)
+
+
 @pytest.mark.parametrize("flags", ["--pin-volumes", ""], ids=["pinned", "unpinned"])
 def test_services_move_with_all_their_volumes_in_one_stop(tell, flags):
     async def story(shop):
