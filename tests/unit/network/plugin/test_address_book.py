@@ -24,6 +24,8 @@ class Node:
     used: set = field(default_factory=set)
     cut_off_seconds: float = 0.0
     may_shrink: bool = True
+    reported: pb.NodeDescription = field(default_factory=pb.NodeDescription)
+    """The agent describes the node to the leader only when it is told of a change."""
 
     def boot(self):
         self.book = AddressBook(
@@ -31,7 +33,7 @@ class Node:
             in_use=lambda: {("n1", address) for address in self.used},
             may_shrink=lambda _: self.may_shrink,
             cut_off_seconds=lambda: self.cut_off_seconds,
-            changed=lambda: None,
+            changed=lambda: self.reported.CopyFrom(self.described),
         )
         self.book.load()
 
@@ -50,8 +52,8 @@ class Node:
     async def answered(self, call, **answer):
         known = len(self.described.lease_requests)
         calling = asyncio.create_task(call)
-        await until(lambda: len(self.described.lease_requests) > known)
-        await self.tell(pb.AddressLease(id=self.described.lease_requests[-1].id, **answer))
+        await until(lambda: len(self.reported.lease_requests) > known)
+        await self.tell(pb.AddressLease(id=self.reported.lease_requests[-1].id, **answer))
         return await calling
 
     async def choose(self):
@@ -101,7 +103,7 @@ async def test_a_refusal_reaches_the_user_and_ends_the_request(node):
     with pytest.raises(FailedPrecondition, match="in use by task web"):
         await node.answered(node.book.claim("n1", "10.0.1.40/24"), error="in use by task web")
 
-    assert not node.described.lease_requests
+    assert not node.reported.lease_requests
 
 
 async def test_a_recalled_address_is_released_when_it_is_unused_and_never_used_again(node):

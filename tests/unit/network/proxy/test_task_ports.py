@@ -39,8 +39,8 @@ async def test_a_task_on_loopback_is_relayed_from_the_nodes_address(monkeypatch:
     await server.kill()
 
 
-async def test_a_node_behind_a_router_relays_from_an_address_that_it_has() -> None:
-    advertised = "192.0.2.1"
+@pytest.mark.parametrize("advertised", ["192.0.2.1", "node.invalid"])
+async def test_a_node_behind_a_router_relays_from_an_address_that_it_has(advertised: str) -> None:
     server = await Server("task").start()
     relays = TaskPorts(HOST, advertised)
 
