@@ -80,6 +80,8 @@ class DataOperator(StackOperator):
         if force or (self._claim().spec.released and VOLUME not in self._engines()[node].volumes):
             self._volumes.claim_forced(node, self._assigned())
         await self._run("volume", "claim", *["--force"] * force, VOLUME, node)
+        # Until then the database counts as served, and the next command would have to succeed.
+        await self.world.until(lambda: not self._claim().evicts_tasks, 5.0)
 
     async def run(self, service: str, command: list[str]) -> None:
         await self._run("service", "run", f"{STACK}_{service}", *command)
