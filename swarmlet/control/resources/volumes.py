@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -11,6 +12,8 @@ from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_node
+from swarmlet.rules.backups.coverage import saved_volumes
+from swarmlet.rules.departure import takes_tasks
 from swarmlet.rules.storage import is_data_path
 from swarmlet.rules.volumes import (
     NAME,
@@ -21,6 +24,7 @@ from swarmlet.rules.volumes import (
     expected_node_id,
     is_moving,
     is_path,
+    volume_argument,
     volume_names,
 )
 from swarmlet.store.tables import Tables
@@ -74,10 +78,8 @@ class Volumes(ControlBase):
                 _check_path_claim(view, key, node, is_forced=request.force)
             _check_claim(view, key, node, is_forced=request.force or is_path(key.name))
             elsewhere = users_elsewhere(view, key, node.id)
-            warnings[:] = [
-                f"the tasks of {name} that use another node's copy are replaced now"
-                for name in sorted({task.service_name for task in elsewhere})
-            ]
+            _check_can_take_over(view, node, elsewhere)
+            warnings[:] = _claim_warnings(view, key, node, elsewhere)
             marks = marks_of(view, key.name, node)
             owner = request.owner if request.HasField("owner") else None
             write_claim(transaction, key, node, has_data=True, owner=owner)
@@ -123,6 +125,33 @@ class Volumes(ControlBase):
 
         index = await self._commit(request.operation_id, release)
         return pb.ReleaseVolumeResponse(index=index, warnings=warnings)
+
+
+def _check_can_take_over(view: Tables, node: pb.Node, elsewhere: Sequence[pb.Task]) -> None:
+    names = sorted({task.service_name for task in elsewhere if is_serving(view, task)})[:_NAMES_MAX]
+    if names and not takes_tasks(node):
+        raise FailedPrecondition(
+            f"{view.hostname(node.id)} takes no tasks now, so the claim would stop {', '.join(names)}: "
+            'wait until "swarmlet node ls" shows that node as Ready and Active'
+        )
+
+
+def _claim_warnings(view: Tables, key: VolumeKey, node: pb.Node, elsewhere: Sequence[pb.Task]) -> list[str]:
+    warnings = [
+        f"the tasks of {name} that use another node's copy are replaced now"
+        for name in sorted({task.service_name for task in elsewhere})
+    ]
+    former = claim_of(view, key)
+    if former is None or not former.has_data or former.spec.node_id == node.id or is_path(key.name):
+        return warnings
+    hostname = former.spec.hostname
+    if view.nodes.get(former.spec.node_id) is not None:
+        way_back = f"swarmlet volume claim --force {volume_argument(key)} {hostname}"
+        warnings.append(f'the copy on {hostname} is kept, and "{way_back}" returns to it')
+    if saved := sorted(each.spec.name for each in view.services if key.name in saved_volumes(each)):
+        command = f"swarmlet backup now {' '.join(saved)}"
+        warnings.append(f'a restore may bring back the data of {hostname} until you run "{command}"')
+    return warnings
 
 
 def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:

@@ -338,6 +338,9 @@ def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:
     """Why a task does not start on the node's copy, and what the user can do."""
     hostname = view.hostname(node.id)
     mark = marks_of(view, key.name, node)[0]
+    claim = claim_of(view, key)
+    if claim is not None and mark.id in claim.voided_marks:
+        return f"waits until {hostname} has made its copy of volume {key.name} current again"
     return (
         f"its volume {key.name} on {hostname} was {describe_mark(mark)}: choose the current copy with "
         f'"swarmlet volume claim {volume_argument(key)} NODE", or accept the old data with '

@@ -275,7 +275,7 @@ def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None
             if result.snapshot.kind == "dump" and not result.service_ids:
                 click.echo("    If the image has changed, first deploy the former one, without a task.")
         else:
-            click.echo(f"An older copy that {copy.hostname} had is kept in {copy.name}.")
+            click.echo(f"A superseded copy that {copy.hostname} had is kept in {copy.name}.")
         click.echo(f"  To remove it:    swarmlet volume rm --node {copy.hostname} {copy.name}")
 
 

@@ -36,7 +36,7 @@ def test_older_copy_on_the_new_node_is_not_offered_as_the_former_data(capsys):
     output = output_for(capsys, former, older)
 
     assert "To return to it: swarmlet volume claim --force data a\n" in output
-    assert f"An older copy that b had is kept in {KEPT}" in output and "--from" not in output
+    assert f"A superseded copy that b had is kept in {KEPT}" in output and "--from" not in output
 
 
 @pytest.mark.parametrize(

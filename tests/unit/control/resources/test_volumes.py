@@ -7,7 +7,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.control.event_mapping import events_of, is_event
 from tests.builders import a_task
-from tests.unit.control.volumes import a_database, desk_with
+from tests.unit.control.volumes import a_database, a_host, desk_with
 
 
 def running(service):
@@ -78,6 +78,31 @@ async def test_claim_does_not_lead_away_from_the_data_unless_forced():
     await claim(desk, "b", force=True)
 
     assert (await listed(desk))[:2] == [("data", "a", True, False, []), ("data", "b", False, True, [])]
+
+
+@pytest.mark.parametrize(
+    "state",
+    [{"status": {"state": pb.NODE_STATE_DOWN}}, {"spec": {"availability": pb.NODE_AVAILABILITY_DRAIN}}],
+)
+async def test_claim_does_not_stop_a_service_for_a_node_that_cannot_run_it(state):
+    service, away = a_database(pin_volumes=True), a_host("c", "data")
+    away.MergeFrom(pb.Node(**state))
+
+    with pytest.raises(FailedPrecondition, match="c takes no tasks now, so the claim would stop db"):
+        await claim(desk_with(away, service, running(service)), "c", force=True)
+    assert (await claim(desk_with(away, service), "c", force=True)).warnings == []
+
+
+async def test_claim_of_another_copy_says_that_the_backups_are_not_of_it():
+    service = a_database(pin_volumes=True)
+    service.spec.backup.SetInParent()
+    desk = desk_with(service)
+
+    assert (await claim(desk, "a")).warnings == (await claim(desk, "a")).warnings == []
+    assert (await claim(desk, "b", force=True)).warnings == [
+        'the copy on a is kept, and "swarmlet volume claim --force data a" returns to it',
+        'a restore may bring back the data of a until you run "swarmlet backup now db"',
+    ]
 
 
 async def test_name_that_no_engine_accepts_is_refused():

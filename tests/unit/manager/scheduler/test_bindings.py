@@ -131,6 +131,16 @@ def test_a_task_waits_if_only_superseded_copies_of_its_data_are_left(claims):
     )
 
 
+def test_a_user_who_has_accepted_old_data_is_not_asked_to_do_so_again():
+    node = host("n1", superseded=["data"])
+    forced = claim("data", "n1", voided_marks=[node.description.volumes.superseded[0].id])
+
+    assert (
+        binding(APART, node, forced).problem
+        == "waits until n1 has made its copy of volume data current again"
+    )
+
+
 @pytest.mark.parametrize(("count", "names"), [(2, "n1, n2"), (6, "n1, n2, n3, n4, n5")])
 def test_a_user_chooses_among_the_nodes_where_other_services_have_the_path(count, names):
     claims = [claim("/srv/db", f"n{number}", number) for number in range(1, count + 1)]
