@@ -49,6 +49,8 @@ async def site(cluster: Cluster) -> AsyncIterator[None]:
         *("--replicas-max-per-node", "1"),
         *("--env", "NODE={{.Node.Hostname}}", workload.IMAGE, "sh", "-c", _SERVER),
     )
+    # The limit would leave no node for the replica of one that fails.
+    await cluster.command("service", "update", "--detach", "--replicas-max-per-node", "0", SERVICE)
     yield
     await cluster.command("service", "rm", SERVICE)
 
