@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 """The highest that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -37,6 +37,7 @@ node's description says which level its version knows.
 7: disruption budgets; causes beside the texts of errors.
 8: records of work that has several steps; node certificates that begin with their root; steps of the leader's
    clock.
+9: last good revisions.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
