@@ -453,6 +453,7 @@ class SessionInfo(_message.Message):
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     IMAGE_CLEANUP_FIELD_NUMBER: _builtins.int
     TRANSPORT_FIELD_NUMBER: _builtins.int
+    EVICTS_UNHEALTHY_FIELD_NUMBER: _builtins.int
     heartbeat_period_ns: _builtins.int
     trusted_roots_pem: _builtins.bytes
     """PEM of every root certificate that the node is to trust."""
@@ -466,6 +467,8 @@ class SessionInfo(_message.Message):
     """Where all other calls of this service go; empty: to the manager of the session."""
     transport: Global___SessionTransport.ValueType
     """For the agent's next session. Leaders that leave it unspecified expect the stream."""
+    evicts_unhealthy: _builtins.bool
+    """Whether the leader decides when unhealthy tasks stop. Under older leaders, the agent stops them at once."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -494,10 +497,11 @@ class SessionInfo(_message.Message):
         leader_address: _builtins.str = ...,
         image_cleanup: _specs_pb2.ImageCleanup | None = ...,
         transport: Global___SessionTransport.ValueType = ...,
+        evicts_unhealthy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image_cleanup", b"image_cleanup", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicts_unhealthy", b"evicts_unhealthy", "generation", b"generation", "heartbeat_period_ns", b"heartbeat_period_ns", "image_cleanup", b"image_cleanup", "issuer_public_key", b"issuer_public_key", "leader_address", b"leader_address", "managers", b"managers", "measure_interval_ns", b"measure_interval_ns", "measured_service_ids", b"measured_service_ids", "node", b"node", "transport", b"transport", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

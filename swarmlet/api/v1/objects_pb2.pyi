@@ -2874,6 +2874,8 @@ class TaskStatus(_message.Message):
     CHECKED_AFTER_FIELD_NUMBER: _builtins.int
     WAIT_REASON_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    HEALTH_ERROR_FIELD_NUMBER: _builtins.int
+    KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     err: _builtins.str
@@ -2887,6 +2889,10 @@ class TaskStatus(_message.Message):
     """Of a pre_start step that has not succeeded: its last lines."""
     wait_reason: _builtins.str
     """Why the task's node has not got on with it for some seconds."""
+    health_error: _builtins.str
+    """Set while a running task fails its health check: the error that it ends with if it is evicted."""
+    killed_after_grace: _builtins.bool
+    """The task did not exit within its stop grace period, and was killed."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2928,10 +2934,12 @@ class TaskStatus(_message.Message):
         checked_after: _timestamp_pb2.Timestamp | None = ...,
         wait_reason: _builtins.str = ...,
         cause: Global___TaskCause | None = ...,
+        health_error: _builtins.str = ...,
+        killed_after_grace: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "interrupted", b"interrupted", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3105,6 +3113,7 @@ class Task(_message.Message):
     STOP_SIGNAL_FIELD_NUMBER: _builtins.int
     AWAITED_SERVICE_FIELD_NUMBER: _builtins.int
     STARTED_WITHOUT_FIELD_NUMBER: _builtins.int
+    EVICTED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -3148,6 +3157,10 @@ class Task(_message.Message):
     """With the desired state Ready: the name of the missing dependency that keeps it from starting."""
     started_without: _builtins.str
     """The name of a dependency that was still missing when the wait for it had ended."""
+    evicted: _builtins.bool
+    """The leader has decided to stop this unhealthy task. Once it has left the load balancers, its agent is sent
+    the desired state Failed. The stored desired state stays, so the end counts as the task's own failure.
+    """
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -3234,10 +3247,11 @@ class Task(_message.Message):
         stop_signal: _builtins.str = ...,
         awaited_service: _builtins.str = ...,
         started_without: _builtins.str = ...,
+        evicted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
