@@ -85,6 +85,8 @@ SIGNING_TIME_LEVEL = 8
 
 Older ones count its age from its start, and would renew one that begins with its root without end.
 """
+LAST_GOOD_LEVEL = 9
+"""Leaders of this level maintain `Service.last_good`. An older one would let it become stale."""
 
 
 class VersionTooOld(FailedPrecondition):

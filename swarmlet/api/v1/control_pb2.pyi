@@ -64,6 +64,8 @@ class _LossKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LossKind.Val
     """Replicas with data of their own stop, and no disruption budget limits how many."""
     LOSS_KIND_BUDGET: _LossKind.ValueType  # 8
     """A disruption budget keeps replicas on a node that they are to leave."""
+    LOSS_KIND_DOWNTIME: _LossKind.ValueType  # 110
+    """An update stops all replicas of a published service before a new one serves."""
 
 class LossKind(_LossKind, metaclass=_LossKindEnumTypeWrapper): ...
 
@@ -83,6 +85,8 @@ LOSS_KIND_FEWER_REPLICAS: LossKind.ValueType  # 7
 """Replicas with data of their own stop, and no disruption budget limits how many."""
 LOSS_KIND_BUDGET: LossKind.ValueType  # 8
 """A disruption budget keeps replicas on a node that they are to leave."""
+LOSS_KIND_DOWNTIME: LossKind.ValueType  # 110
+"""An update stops all replicas of a published service before a new one serves."""
 Global___LossKind: _TypeAlias = LossKind  # noqa: Y015
 
 class _FindingSeverity:
