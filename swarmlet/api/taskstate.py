@@ -78,6 +78,21 @@ def is_running(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_RUNNING and is_to_run(task.desired_state)
 
 
+def is_ready(task: pb.Task) -> bool:
+    """Whether the task runs, is wanted, and can serve. Where a node cannot tell, running means ready."""
+    return is_running(task) and not task.status.HasField("not_ready")
+
+
+def has_been_ready(task: pb.Task) -> bool:
+    """Whether the task is ready, or once was."""
+    return has_run(task) and not task.status.not_ready.is_starting
+
+
+def ready_since(task: pb.Task) -> Timestamp:
+    """Returns when a task that `has_been_ready` first became so, by the managers' clock."""
+    return task.ready_since if task.HasField("ready_since") else task.running_since
+
+
 def is_occupying(task: pb.Task) -> bool:
     """Whether the task uses, or may still use, resources of the node it was given to."""
     return bool(task.node_id) and pb.TASK_STATE_ASSIGNED <= task.status.state <= pb.TASK_STATE_RUNNING

@@ -46,7 +46,7 @@ class ClockSteps:
         if not self._newest_first or not self._since_ns(task, task.created_at):
             return task
         moved = deepcopy(task)
-        for name in ("created_at", "updated_at", "running_since", "node_lost_at"):
+        for name in ("created_at", "updated_at", "running_since", "ready_since", "node_lost_at"):
             self._move(task, moved, name)
         self._move(task, moved.status, "timestamp")
         self._move(task, moved, "start_after", set_at=task.created_at)

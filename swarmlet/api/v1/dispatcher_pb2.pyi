@@ -62,6 +62,8 @@ class _EndpointStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Endpoin
     """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
     ENDPOINT_STATE_LOST: _EndpointState.ValueType  # 4
     """An unreachable one whose connections this node has given up. Never sent either."""
+    ENDPOINT_STATE_NOT_READY: _EndpointState.ValueType  # 5
+    """An active one that balancers treat as draining, because others are ready. Names lead to it. Never sent."""
 
 class EndpointState(_EndpointState, metaclass=_EndpointStateEnumTypeWrapper): ...
 
@@ -74,7 +76,28 @@ ENDPOINT_STATE_UNREACHABLE: EndpointState.ValueType  # 3
 """An active one that this node cannot reach; balanced as a draining one. Never sent: nodes set it themselves."""
 ENDPOINT_STATE_LOST: EndpointState.ValueType  # 4
 """An unreachable one whose connections this node has given up. Never sent either."""
+ENDPOINT_STATE_NOT_READY: EndpointState.ValueType  # 5
+"""An active one that balancers treat as draining, because others are ready. Names lead to it. Never sent."""
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
+
+class _Readiness:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ReadinessEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Readiness.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    READINESS_READY: _Readiness.ValueType  # 0
+    READINESS_NOT_READY: _Readiness.ValueType  # 1
+    READINESS_STALLED: _Readiness.ValueType  # 2
+    """It was ready and still listens, but its accept queue does not move: it is frozen or overloaded."""
+
+class Readiness(_Readiness, metaclass=_ReadinessEnumTypeWrapper): ...
+
+READINESS_READY: Readiness.ValueType  # 0
+READINESS_NOT_READY: Readiness.ValueType  # 1
+READINESS_STALLED: Readiness.ValueType  # 2
+"""It was ready and still listens, but its accept queue does not move: it is frozen or overloaded."""
+Global___Readiness: _TypeAlias = Readiness  # noqa: Y015
 
 class _Absence:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -573,6 +596,7 @@ class TaskEndpoint(_message.Message):
     HAS_BEGUN_FIELD_NUMBER: _builtins.int
     OWN_ROUTES_FIELD_NUMBER: _builtins.int
     ABSENCE_FIELD_NUMBER: _builtins.int
+    READINESS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     node_id: _builtins.str
     state: Global___EndpointState.ValueType
@@ -583,6 +607,8 @@ class TaskEndpoint(_message.Message):
     """While it is starting: its container runs, and is not healthy yet. Others of its kind may look for it."""
     absence: Global___Absence.ValueType
     """An absent task is sent as starting, so that nodes which do not know this field send it no requests."""
+    readiness: Global___Readiness.ValueType
+    """Each node prefers the ready tasks among those that it can reach. Older nodes use all active ones."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.EndpointAddress]: ...
     @_builtins.property
@@ -611,10 +637,11 @@ class TaskEndpoint(_message.Message):
         has_begun: _builtins.bool = ...,
         own_routes: Global___TaskRoutes | None = ...,
         absence: Global___Absence.ValueType = ...,
+        readiness: Global___Readiness.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["own_routes", b"own_routes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "addresses", b"addresses", "has_begun", b"has_begun", "hostname", b"hostname", "networks", b"networks", "node_id", b"node_id", "own_routes", b"own_routes", "ports", b"ports", "slot", b"slot", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "addresses", b"addresses", "has_begun", b"has_begun", "hostname", b"hostname", "networks", b"networks", "node_id", b"node_id", "own_routes", b"own_routes", "ports", b"ports", "readiness", b"readiness", "slot", b"slot", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

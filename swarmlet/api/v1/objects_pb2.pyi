@@ -2596,6 +2596,7 @@ class Service(_message.Message):
     BUDGET_WAIT_FIELD_NUMBER: _builtins.int
     DEPENDENCIES_FIELD_NUMBER: _builtins.int
     ABSENCE_FIELD_NUMBER: _builtins.int
+    KNOWN_PORTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def version(self) -> Global___Version: ...
@@ -2667,6 +2668,8 @@ class Service(_message.Message):
     def absence(self) -> Global___ServiceAbsence:
         """Absent unless others depend on it, and it has been missing for some seconds."""
 
+    @_builtins.property
+    def known_ports(self) -> Global___KnownPorts: ...
     def __init__(
         self,
         *,
@@ -2694,10 +2697,11 @@ class Service(_message.Message):
         budget_wait: Global___BudgetWait | None = ...,
         dependencies: Global___Dependencies | None = ...,
         absence: Global___ServiceAbsence | None = ...,
+        known_ports: Global___KnownPorts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2874,6 +2878,8 @@ class TaskStatus(_message.Message):
     CHECKED_AFTER_FIELD_NUMBER: _builtins.int
     WAIT_REASON_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    NOT_READY_FIELD_NUMBER: _builtins.int
+    OBSERVED_PORTS_FIELD_NUMBER: _builtins.int
     HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
@@ -2905,7 +2911,7 @@ class TaskStatus(_message.Message):
 
     @_builtins.property
     def closed_ports(self) -> Global___ClosedPorts:
-        """Of a task that waits for the ports of its routes to open, has failed for that, or was started unchecked."""
+        """Of a task that does not listen on all its expected ports, or has failed to open those of its routes."""
 
     @_builtins.property
     def checked_after(self) -> _timestamp_pb2.Timestamp:
@@ -2916,6 +2922,14 @@ class TaskStatus(_message.Message):
     @_builtins.property
     def cause(self) -> Global___TaskCause:
         """What the managers' `err` or `message` says, for programs. Absent below feature level 7."""
+
+    @_builtins.property
+    def not_ready(self) -> Global___TaskNotReady:
+        """Absent if the task is ready, and from older nodes. An ended task keeps it if it was never ready."""
+
+    @_builtins.property
+    def observed_ports(self) -> Global___ObservedPorts:
+        """Absent if the node cannot observe the task's sockets."""
 
     def __init__(
         self,
@@ -2934,12 +2948,14 @@ class TaskStatus(_message.Message):
         checked_after: _timestamp_pb2.Timestamp | None = ...,
         wait_reason: _builtins.str = ...,
         cause: Global___TaskCause | None = ...,
+        not_ready: Global___TaskNotReady | None = ...,
+        observed_ports: Global___ObservedPorts | None = ...,
         health_error: _builtins.str = ...,
         killed_after_grace: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2975,6 +2991,171 @@ class TaskCause(_message.Message):
 Global___TaskCause: _TypeAlias = TaskCause  # noqa: Y015
 
 @_typing.final
+class TaskNotReady(_message.Message):
+    """Why a running task should get no new connections."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    IS_STARTING_FIELD_NUMBER: _builtins.int
+    IS_OVERDUE_FIELD_NUMBER: _builtins.int
+    STALLED_PORTS_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """A clause for users, such as "nothing accepts connections on port 80 (the task listens on 8080)"."""
+    is_starting: _builtins.bool
+    """The task has never been ready."""
+    is_overdue: _builtins.bool
+    """With `is_starting`: it has taken so long that its update fails."""
+    @_builtins.property
+    def stalled_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Ports on which it listens, but leaves connections in the accept queue."""
+
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp:
+        """By the node's clock."""
+
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        is_starting: _builtins.bool = ...,
+        is_overdue: _builtins.bool = ...,
+        stalled_ports: _abc.Iterable[_builtins.int] | None = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_overdue", b"is_overdue", "is_starting", b"is_starting", "reason", b"reason", "since", b"since", "stalled_ports", b"stalled_ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskNotReady: _TypeAlias = TaskNotReady  # noqa: Y015
+
+@_typing.final
+class ObservedPorts(_message.Message):
+    """The TCP ports of a running task, as its node sees them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LISTENING_FIELD_NUMBER: _builtins.int
+    CALLED_FIELD_NUMBER: _builtins.int
+    ABANDONED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def listening(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Without those that other tasks cannot reach."""
+
+    @_builtins.property
+    def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Unpublished ports to which other tasks have connected."""
+
+    @_builtins.property
+    def abandoned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Expected ports that are no longer awaited, because the task listens elsewhere."""
+
+    def __init__(
+        self,
+        *,
+        listening: _abc.Iterable[_builtins.int] | None = ...,
+        called: _abc.Iterable[_builtins.int] | None = ...,
+        abandoned: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned", b"abandoned", "called", b"called", "listening", b"listening"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ObservedPorts: _TypeAlias = ObservedPorts  # noqa: Y015
+
+@_typing.final
+class ExpectedPorts(_message.Message):
+    """The TCP ports on which a task must accept connections to be ready, besides those of its routes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUIRED_FIELD_NUMBER: _builtins.int
+    MOVABLE_FIELD_NUMBER: _builtins.int
+    UNUSED_FIELD_NUMBER: _builtins.int
+    IS_DISABLED_FIELD_NUMBER: _builtins.int
+    is_disabled: _builtins.bool
+    """A copy of ServiceSpec.no_port_check."""
+    @_builtins.property
+    def required(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def movable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """These are abandoned if the task listens elsewhere for some time."""
+
+    @_builtins.property
+    def unused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With `movable`: the other ports of the last good revision. Listening on them is no sign of a move."""
+
+    def __init__(
+        self,
+        *,
+        required: _abc.Iterable[_builtins.int] | None = ...,
+        movable: _abc.Iterable[_builtins.int] | None = ...,
+        unused: _abc.Iterable[_builtins.int] | None = ...,
+        is_disabled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_disabled", b"is_disabled", "movable", b"movable", "required", b"required", "unused", b"unused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpectedPorts: _TypeAlias = ExpectedPorts  # noqa: Y015
+
+@_typing.final
+class KnownPorts(_message.Message):
+    """The TCP ports of a service's last good revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_DIGEST_FIELD_NUMBER: _builtins.int
+    LISTENING_FIELD_NUMBER: _builtins.int
+    CALLED_FIELD_NUMBER: _builtins.int
+    PUBLISHED_FIELD_NUMBER: _builtins.int
+    OTHER_FIELD_NUMBER: _builtins.int
+    IS_TENTATIVE_FIELD_NUMBER: _builtins.int
+    revision_digest: _builtins.bytes
+    is_tentative: _builtins.bool
+    """Only one replica was observed, so a port may be random, or open only on a leader."""
+    @_builtins.property
+    def listening(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports on which all replicas have listened at the same time."""
+
+    @_builtins.property
+    def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of `listening` to which other tasks have connected."""
+
+    @_builtins.property
+    def published(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
+        """The published ports that led to one of `listening`."""
+
+    @_builtins.property
+    def other(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The other ports of one replica, such as random ones."""
+
+    def __init__(
+        self,
+        *,
+        revision_digest: _builtins.bytes = ...,
+        listening: _abc.Iterable[_builtins.int] | None = ...,
+        called: _abc.Iterable[_builtins.int] | None = ...,
+        published: _abc.Iterable[_specs_pb2.PortConfig] | None = ...,
+        other: _abc.Iterable[_builtins.int] | None = ...,
+        is_tentative: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "is_tentative", b"is_tentative", "listening", b"listening", "other", b"other", "published", b"published", "revision_digest", b"revision_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KnownPorts: _TypeAlias = KnownPorts  # noqa: Y015
+
+@_typing.final
 class ClosedPorts(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2982,7 +3163,7 @@ class ClosedPorts(_message.Message):
     LISTENING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ports of the task's routes that accept no connections."""
+        """Expected ports on which the task does not listen."""
 
     @_builtins.property
     def listening(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -3113,6 +3294,8 @@ class Task(_message.Message):
     STOP_SIGNAL_FIELD_NUMBER: _builtins.int
     AWAITED_SERVICE_FIELD_NUMBER: _builtins.int
     STARTED_WITHOUT_FIELD_NUMBER: _builtins.int
+    READY_SINCE_FIELD_NUMBER: _builtins.int
+    EXPECTED_PORTS_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
@@ -3207,6 +3390,14 @@ class Task(_message.Message):
     def node_lost_at(self) -> _timestamp_pb2.Timestamp:
         """When it was replaced because its node was Down."""
 
+    @_builtins.property
+    def ready_since(self) -> _timestamp_pb2.Timestamp:
+        """When the managers first learned that it is ready, by their clock. Absent if that is `running_since`."""
+
+    @_builtins.property
+    def expected_ports(self) -> Global___ExpectedPorts:
+        """The leader keeps this up to date while the task runs."""
+
     def __init__(
         self,
         *,
@@ -3247,11 +3438,13 @@ class Task(_message.Message):
         stop_signal: _builtins.str = ...,
         awaited_service: _builtins.str = ...,
         started_without: _builtins.str = ...,
+        ready_since: _timestamp_pb2.Timestamp | None = ...,
+        expected_ports: Global___ExpectedPorts | None = ...,
         evicted: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

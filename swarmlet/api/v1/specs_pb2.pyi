@@ -2185,9 +2185,12 @@ class ServiceSpec(_message.Message):
     PRE_START_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     DISRUPTION_BUDGET_FIELD_NUMBER: _builtins.int
+    NO_PORT_CHECK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     follow_image_ns: _builtins.int
     """How often the leader asks the registry whether the image's tag has a new digest; 0: never."""
+    no_port_check: _builtins.bool
+    """Its tasks are ready whether or not they accept connections."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2226,10 +2229,11 @@ class ServiceSpec(_message.Message):
         pre_start: Global___PreStart | None = ...,
         backup: Global___BackupPolicy | None = ...,
         disruption_budget: Global___DisruptionBudget | None = ...,
+        no_port_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "disruption_budget", b"disruption_budget", "endpoint_spec", b"endpoint_spec", "mode", b"mode", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "disruption_budget", b"disruption_budget", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "canary", b"canary", "disruption_budget", b"disruption_budget", "endpoint_spec", b"endpoint_spec", "follow_image_ns", b"follow_image_ns", "labels", b"labels", "mode", b"mode", "name", b"name", "networks", b"networks", "no_port_check", b"no_port_check", "pre_start", b"pre_start", "rollback_config", b"rollback_config", "task_template", b"task_template", "update_config", b"update_config"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
