@@ -131,6 +131,26 @@ UPDATE_STATE_HELD: UpdateState.ValueType  # 7
 """The canaries run, and the other tasks wait for a promotion. Docker's clients are told "paused"."""
 Global___UpdateState: _TypeAlias = UpdateState  # noqa: Y015
 
+class _FirstBatch:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FirstBatchEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FirstBatch.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FIRST_BATCH_NOT_REQUIRED: _FirstBatch.ValueType  # 0
+    """Rollbacks, updates that only move tasks, and updates that an older leader has started."""
+    FIRST_BATCH_AWAITED: _FirstBatch.ValueType  # 1
+    FIRST_BATCH_PASSED: _FirstBatch.ValueType  # 2
+
+class FirstBatch(_FirstBatch, metaclass=_FirstBatchEnumTypeWrapper):
+    """Whether the first batch of an update has shown that the release stays up."""
+
+FIRST_BATCH_NOT_REQUIRED: FirstBatch.ValueType  # 0
+"""Rollbacks, updates that only move tasks, and updates that an older leader has started."""
+FIRST_BATCH_AWAITED: FirstBatch.ValueType  # 1
+FIRST_BATCH_PASSED: FirstBatch.ValueType  # 2
+Global___FirstBatch: _TypeAlias = FirstBatch  # noqa: Y015
+
 class _RolloutStage:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -2103,6 +2123,8 @@ class UpdateStatus(_message.Message):
     OPENED_PATHS_FIELD_NUMBER: _builtins.int
     CANNOT_ROLL_BACK_FIELD_NUMBER: _builtins.int
     FIRST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    FIRST_BATCH_FIELD_NUMBER: _builtins.int
+    FAILED_BEFORE_START_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
@@ -2114,6 +2136,9 @@ class UpdateStatus(_message.Message):
     """Of a paused update: its automatic rollback was refused. Not set below feature level 7."""
     first_spec_version: _builtins.int
     """The spec version with which it began, once a change that it goes on with has made another; else 0."""
+    first_batch: Global___FirstBatch.ValueType
+    failed_before_start: _builtins.bool
+    """Of a paused update or rollback: the failed task found no node, or was rejected by its node."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2135,14 +2160,46 @@ class UpdateStatus(_message.Message):
         opened_paths: _abc.Iterable[_builtins.str] | None = ...,
         cannot_roll_back: _builtins.bool = ...,
         first_spec_version: _builtins.int = ...,
+        first_batch: Global___FirstBatch.ValueType = ...,
+        failed_before_start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_image", b"failed_image", "failure", b"failure", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_before_start", b"failed_before_start", "failed_image", b"failed_image", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateStatus: _TypeAlias = UpdateStatus  # noqa: Y015
+
+@_typing.final
+class LastGoodRevision(_message.Message):
+    """The revision that an automatic rollback returns to."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_FIELD_NUMBER: _builtins.int
+    VERIFIED_PLACEMENT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def spec(self) -> _specs_pb2.ServiceSpec:
+        """Absent: the service's current spec is the good one. Includes later scaling, metadata and placement."""
+
+    @_builtins.property
+    def verified_placement(self) -> _specs_pb2.Placement:
+        """The placement that the revision has run with, in case a later one leaves tasks without a node."""
+
+    def __init__(
+        self,
+        *,
+        spec: _specs_pb2.ServiceSpec | None = ...,
+        verified_placement: _specs_pb2.Placement | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "verified_placement", b"verified_placement"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastGoodRevision: _TypeAlias = LastGoodRevision  # noqa: Y015
 
 @_typing.final
 class RolloutGate(_message.Message):
@@ -2596,6 +2653,7 @@ class Service(_message.Message):
     BUDGET_WAIT_FIELD_NUMBER: _builtins.int
     DEPENDENCIES_FIELD_NUMBER: _builtins.int
     ABSENCE_FIELD_NUMBER: _builtins.int
+    LAST_GOOD_FIELD_NUMBER: _builtins.int
     KNOWN_PORTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
@@ -2669,6 +2727,10 @@ class Service(_message.Message):
         """Absent unless others depend on it, and it has been missing for some seconds."""
 
     @_builtins.property
+    def last_good(self) -> Global___LastGoodRevision:
+        """Absent until the service's first change at feature level 9. Read it with `rules.updates.last_good_spec`."""
+
+    @_builtins.property
     def known_ports(self) -> Global___KnownPorts: ...
     def __init__(
         self,
@@ -2697,11 +2759,12 @@ class Service(_message.Message):
         budget_wait: Global___BudgetWait | None = ...,
         dependencies: Global___Dependencies | None = ...,
         absence: Global___ServiceAbsence | None = ...,
+        last_good: Global___LastGoodRevision | None = ...,
         known_ports: Global___KnownPorts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
