@@ -362,6 +362,67 @@ class UsageReport(_message.Message):
 Global___UsageReport: _TypeAlias = UsageReport  # noqa: Y015
 
 @_typing.final
+class TaskMemory(_message.Message):
+    """The memory of a task that the kernel cannot reclaim."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    TYPICAL_BYTES_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    used_bytes: _builtins.int
+    typical_bytes: _builtins.int
+    """The median of the last minutes."""
+    is_new: _builtins.bool
+    """It has been measured for less than a minute, and may not have its full size yet."""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        used_bytes: _builtins.int = ...,
+        typical_bytes: _builtins.int = ...,
+        is_new: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_new", b"is_new", "task_id", b"task_id", "typical_bytes", b"typical_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskMemory: _TypeAlias = TaskMemory  # noqa: Y015
+
+@_typing.final
+class MemoryReport(_message.Message):
+    """Sent when a session begins, and after a notable change. The leader does not store it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    AVAILABLE_BYTES_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    total_bytes: _builtins.int
+    available_bytes: _builtins.int
+    """Includes reclaimable caches and free swap."""
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskMemory]: ...
+    def __init__(
+        self,
+        *,
+        total_bytes: _builtins.int = ...,
+        available_bytes: _builtins.int = ...,
+        tasks: _abc.Iterable[Global___TaskMemory] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "tasks", b"tasks", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemoryReport: _TypeAlias = MemoryReport  # noqa: Y015
+
+@_typing.final
 class AgentMessage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -375,6 +436,7 @@ class AgentMessage(_message.Message):
     COPY_FIELD_NUMBER: _builtins.int
     INDIRECT_HEARTBEAT_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    MEMORY_FIELD_NUMBER: _builtins.int
     UNREACHABLE_MANAGERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
@@ -407,6 +469,8 @@ class AgentMessage(_message.Message):
         """As in Hello: after the node's clock was set, and now and then."""
 
     @_builtins.property
+    def memory(self) -> Global___MemoryReport: ...
+    @_builtins.property
     def unreachable_managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With the first message: the addresses of managers that have not answered this agent.
         If the leader's is one of them, a follower relays the session, also in a small swarm.
@@ -425,13 +489,14 @@ class AgentMessage(_message.Message):
         copy: Global___NotReady | None = ...,
         indirect_heartbeat: Global___Heartbeat | None = ...,
         clock: _timestamp_pb2.Timestamp | None = ...,
+        memory: Global___MemoryReport | None = ...,
         unreachable_managers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "clock", b"clock", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "clock", b"clock", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "memory", b"memory", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "clock", b"clock", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "unreachable_managers", b"unreachable_managers", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "clock", b"clock", "copy", b"copy", "description", b"description", "heartbeat", b"heartbeat", "hello", b"hello", "indirect_heartbeat", b"indirect_heartbeat", "memory", b"memory", "message", b"message", "not_ready", b"not_ready", "status_report", b"status_report", "unreachable_managers", b"unreachable_managers", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy", "indirect_heartbeat", "clock"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "status_report", "applied", "description", "usage", "not_ready", "copy", "indirect_heartbeat", "clock", "memory"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

@@ -1519,6 +1519,7 @@ class Disk(_message.Message):
     NEARLY_FULL_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     WRITE_ERROR_FIELD_NUMBER: _builtins.int
+    LARGEST_SERVICE_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     free_bytes: _builtins.int
     nearly_full: _builtins.bool
@@ -1527,6 +1528,10 @@ class Disk(_message.Message):
     """"full", "read-only" or "failing" while the node cannot write to it. The node then gets no new tasks."""
     write_error: _builtins.str
     """With a fault: the directory, and the kernel's error."""
+    @_builtins.property
+    def largest_service(self) -> Global___Consumer:
+        """While it is nearly full: the service whose containers take the most, if that is a notable share."""
+
     def __init__(
         self,
         *,
@@ -1535,14 +1540,94 @@ class Disk(_message.Message):
         nearly_full: _builtins.bool = ...,
         fault: _builtins.str = ...,
         write_error: _builtins.str = ...,
+        largest_service: Global___Consumer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["largest_service", b"largest_service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fault", b"fault", "free_bytes", b"free_bytes", "nearly_full", b"nearly_full", "size_bytes", b"size_bytes", "write_error", b"write_error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fault", b"fault", "free_bytes", b"free_bytes", "largest_service", b"largest_service", "nearly_full", b"nearly_full", "size_bytes", b"size_bytes", "write_error", b"write_error"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Disk: _TypeAlias = Disk  # noqa: Y015
+
+@_typing.final
+class Consumer(_message.Message):
+    """A service or task, and how much of a node's disk or memory it takes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    size_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Consumer: _TypeAlias = Consumer  # noqa: Y015
+
+@_typing.final
+class MemoryPressure(_message.Message):
+    """A node's memory is nearly full. The figures are updated only after a large change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    AVAILABLE_BYTES_FIELD_NUMBER: _builtins.int
+    LARGEST_TASKS_FIELD_NUMBER: _builtins.int
+    total_bytes: _builtins.int
+    available_bytes: _builtins.int
+    @_builtins.property
+    def largest_tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]: ...
+    def __init__(
+        self,
+        *,
+        total_bytes: _builtins.int = ...,
+        available_bytes: _builtins.int = ...,
+        largest_tasks: _abc.Iterable[Global___Consumer] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "largest_tasks", b"largest_tasks", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemoryPressure: _TypeAlias = MemoryPressure  # noqa: Y015
+
+@_typing.final
+class OomKills(_message.Message):
+    """The processes of a container that the kernel has killed for lack of memory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    LAST_AT_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    @_builtins.property
+    def last_at(self) -> _timestamp_pb2.Timestamp:
+        """By the node's clock."""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        last_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_at", b"last_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "last_at", b"last_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OomKills: _TypeAlias = OomKills  # noqa: Y015
 
 @_typing.final
 class DataPath(_message.Message):
@@ -1648,6 +1733,7 @@ class NodeDescription(_message.Message):
     CERTIFICATE_STARTS_AT_FIELD_NUMBER: _builtins.int
     PORT_CONFLICTS_FIELD_NUMBER: _builtins.int
     BROKEN_PATHS_FIELD_NUMBER: _builtins.int
+    MEMORY_PRESSURE_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -1696,6 +1782,8 @@ class NodeDescription(_message.Message):
     def broken_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___BrokenPath]:
         """The paths to other nodes that have failed its probes for a while."""
 
+    @_builtins.property
+    def memory_pressure(self) -> Global___MemoryPressure: ...
     def __init__(
         self,
         *,
@@ -1719,10 +1807,11 @@ class NodeDescription(_message.Message):
         certificate_starts_at: _timestamp_pb2.Timestamp | None = ...,
         port_conflicts: _abc.Iterable[_builtins.str] | None = ...,
         broken_paths: _abc.Iterable[Global___BrokenPath] | None = ...,
+        memory_pressure: Global___MemoryPressure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2836,11 +2925,14 @@ class ContainerStatus(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
+    OOM_KILLS_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
+    @_builtins.property
+    def oom_kills(self) -> Global___OomKills: ...
     def __init__(
         self,
         *,
@@ -2848,10 +2940,11 @@ class ContainerStatus(_message.Message):
         pid: _builtins.int = ...,
         exit_code: _builtins.int = ...,
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
+        oom_kills: Global___OomKills | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["oom_kills", b"oom_kills"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
