@@ -81,6 +81,8 @@ class _SimulatedTask:
     cpu_seconds: float = 0.0
     measured_at: float = 0.0
     ended: Signal = field(default_factory=Signal)
+    health_error: str = ""
+    health_changed: Signal = field(default_factory=Signal)
     timer: asyncio.TimerHandle | None = None
 
     def end(self, exit_code: int) -> None:
@@ -161,6 +163,13 @@ class SimulatedRuntime:
     def end_task(self, task_id: str, exit_code: int = _KILLED_EXIT_CODE) -> None:
         """As if the program had exited, or had been killed from outside."""
         self._tasks[task_id].end(exit_code)
+
+    def set_health(self, task_id: str, error: str) -> None:
+        """Makes the task's health check fail with this error, or pass if it is empty."""
+        task = self._tasks[task_id]
+        task.health_error = error
+        changed, task.health_changed = task.health_changed, Signal()
+        changed.set()
 
     def lose_power(self) -> None:
         """Every task is gone without a trace, as after a reboot of the host."""
@@ -250,6 +259,17 @@ class SimulatedController:
         task = self._existing()
         await task.ended.wait()
         raise_for_exit(task.exit_code)
+
+    async def until_unhealthy(self) -> str:
+        task = self._existing()
+        while not task.health_error:
+            await task.health_changed.wait()
+        return task.health_error
+
+    async def until_recovered(self) -> None:
+        task = self._existing()
+        while task.health_error:
+            await task.health_changed.wait()
 
     async def shutdown(self) -> None:
         task = self._runtime.task(self._spec.id)
@@ -369,6 +389,11 @@ class NoProxy:
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
         return addresses
+
+    async def wait_for_requests(
+        self, task: pb.Task, namespace: Path | None, addresses: Sequence[pb.EndpointAddress]
+    ) -> None:
+        return
 
     async def withdraw(self, task_id: str) -> None:
         return

@@ -80,7 +80,8 @@ def is_running(task: pb.Task) -> bool:
 
 def is_ready(task: pb.Task) -> bool:
     """Whether the task runs, is wanted, and can serve. Where a node cannot tell, running means ready."""
-    return is_running(task) and not task.status.HasField("not_ready")
+    is_unhealthy = bool(task.status.health_error) or task.evicted
+    return is_running(task) and not is_unhealthy and not task.status.HasField("not_ready")
 
 
 def has_been_ready(task: pb.Task) -> bool:

@@ -13,6 +13,7 @@ from swarmlet.manager.orchestrator.dependencies import HasReported, assume_repor
 from swarmlet.manager.orchestrator.jobs import JOBS
 from swarmlet.manager.orchestrator.reaper import Reaper
 from swarmlet.manager.orchestrator.services import GLOBAL, REPLICATED
+from swarmlet.manager.orchestrator.unhealthy import UnhealthyTasks
 from swarmlet.manager.overlaykeys import OVERLAY_KEYS
 from swarmlet.manager.reconcile import Controller
 from swarmlet.manager.returning_tasks import ReturningTasks
@@ -31,6 +32,7 @@ def all_controllers(usage: UsageCache, has_reported: HasReported = assume_report
         *(replace(each, has_reported=has_reported) for each in (REPLICATED, GLOBAL, JOBS)),
         Absences(has_reported),
         ReturningTasks(),
+        UnhealthyTasks(),
         Allocator(),
         Scheduler(),
         VolumeClaims(),

@@ -123,8 +123,9 @@ def _judge(s: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
     # After a reboot the stored state still says Running. A stand-in must not make room for a dead task.
     if not _is_reported_anew(task, node, s.now, plan):
         return _Verdict.WAIT
-    # A task that is still starting does not displace a stand-in that serves already.
-    is_behind = task.status.state < pb.TASK_STATE_RUNNING and any(map(is_running, later))
+    # A task that is still starting, or unhealthy, does not displace a stand-in that serves already.
+    is_unfit = task.status.state < pb.TASK_STATE_RUNNING or bool(task.status.health_error)
+    is_behind = task.evicted or (is_unfit and any(map(is_running, later)))
     return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
 
 

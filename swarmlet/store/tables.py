@@ -287,6 +287,7 @@ class Tables:
                 "local_volume": claimable_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],
+                "unhealthy": lambda t: [t.service_id] if t.status.health_error else [],
                 "moving": lambda t: [True] if t.moves_from and t.status.state < pb.TASK_STATE_RUNNING else [],
             },
             followed=["node"],

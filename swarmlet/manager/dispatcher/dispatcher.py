@@ -372,9 +372,10 @@ class Dispatcher:
         """Returns the desired state for the agent: RUNNING while the task must still leave the balancers.
 
         A task that is still active in the table is one whose change this dispatcher has not processed yet:
-        the store may be ahead of the watch.
+        the store may be ahead of the watch. An evicted task is to end as FAILED.
         """
-        if taskstate.is_to_run(task.desired_state):
+        is_wanted = taskstate.is_to_run(task.desired_state)
+        if is_wanted and not task.evicted:
             return task.desired_state
         if task.may_return and not taskstate.is_terminal(task.status.state):
             # It goes on if it runs, but must not start before `manager.returning_tasks` has decided.
@@ -382,7 +383,7 @@ class Dispatcher:
             return pb.TASK_STATE_RUNNING if has_started else pb.TASK_STATE_READY
         if task.id in self.draining or self.table.is_active(task):
             return pb.TASK_STATE_RUNNING
-        return task.desired_state
+        return pb.TASK_STATE_FAILED if is_wanted else task.desired_state
 
     def session_info(self, node_id: str, period_seconds: float) -> pb.SessionInfo:
         trusted_roots_pem, issuer_public_key = self._trust()
@@ -394,6 +395,7 @@ class Dispatcher:
             heartbeat_period_ns=int(period_seconds * 1e9),
             generation=self._generation(),
             transport=self.transport,
+            evicts_unhealthy=True,
             image_cleanup=(self.store.view.cluster() or pb.Cluster()).spec.image_cleanup,
             trusted_roots_pem=trusted_roots_pem,
             issuer_public_key=issuer_public_key,

@@ -494,6 +494,9 @@ class ProcessController(Controller):
             is_killed = self._runtime.cgroups.ran_out_of_memory(self._task.id)
             raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
 
+    async def _state(self) -> SupervisedProgram:
+        return self._existing()
+
     async def _health_output(self) -> str:
         return self._check_output.decode(errors="replace")
 
@@ -527,7 +530,10 @@ class ProcessController(Controller):
                 # The daemon may have too many files open just now: the next checks are made all the same.
                 return False
 
-        program.became("healthy" if (self._directory / "healthy").exists() else "starting")
+        if self._task.status.health_error:
+            program.became("unhealthy")
+        else:
+            program.became("healthy" if (self._directory / "healthy").exists() else "starting")
         checking = first_of(monitor_health(check, run_check, program), program.ended.wait())
         self._checking = self._runtime.background.begin(checking)
 

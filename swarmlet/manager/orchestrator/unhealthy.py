@@ -1,0 +1,102 @@
+"""Decides when an unhealthy task is evicted: one of a service at a time.
+
+Replicas often fail their health checks together, for a cause that no restart removes, such as a database that
+is down. So the next task is evicted only when the last one's successor is ready. The others keep running, get
+the connections if no task is ready, and may recover.
+
+This controller only sets `Task.evicted`. The dispatcher drains the task, its agent ends it as Failed, and the
+restart policy replaces it. Everything is read from the tasks, so a new leader continues the sequence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired_up, is_ready, is_running
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.tasks import NodeFit, is_over
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import ObjectChange
+
+ISOLATED_AFTER = timedelta(minutes=2)
+"""A task that is unhealthy for this long while another is ready has a fault of its own, and waits no longer.
+
+Otherwise one slot that can never start would keep all others from being repaired.
+"""
+POLL_INTERVAL = timedelta(seconds=1)
+"""How often a service is planned while it has unhealthy tasks. Other services cost nothing."""
+
+
+class UnhealthyTasks:
+    """Keys are service ids."""
+
+    name = "unhealthy-tasks"
+
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
+        task = change.current
+        return [task.service_id] if isinstance(task, pb.Task) and _awaits_eviction(task) else []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return list(view.tasks.index_keys("unhealthy"))
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        plan = ReconcilePlan()
+        service = view.services.get(str(key))
+        if service is not None and any(map(_awaits_eviction, view.tasks.find("unhealthy", service.id))):
+            plan.gradual = _plan_service(PlanContext(view, service, now), plan)
+            plan.requeue_at(now + POLL_INTERVAL)
+        return plan
+
+
+def _awaits_eviction(task: pb.Task) -> bool:
+    return bool(task.status.health_error) and is_running(task) and not task.evicted
+
+
+def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
+    unhealthy, ready, changing = [], [], []
+    for task in context.view.tasks.find("service", context.service.id):
+        yield
+        if not is_desired_up(task) or _has_no_node(context, task):
+            continue
+        if _awaits_eviction(task):
+            unhealthy.append(task)
+        elif is_ready(task):
+            ready.append(task)
+        else:
+            changing.append(task)
+    unhealthy.sort(key=lambda task: (task.updated_at.ToNanoseconds(), task.id))
+
+    due = []
+    if any(_is_steady(context, task) for task in ready):
+        due = [task for task in unhealthy if _is_steady(context, task)]
+    if not due and not changing:
+        due = unhealthy[:1]
+    if not due and ready and context.is_updating and not any(task.evicted for task in changing):
+        # An update always has a slot that changes, and must learn of its failures before it continues.
+        due = [task for task in unhealthy if not context.revision.is_outdated(task)][:1]
+    plan.edits.extend(_evict(task.id) for task in due)
+
+
+def _has_no_node(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task cannot be scheduled, or its node is down. Waiting for it might never end."""
+    if task.status.state < pb.TASK_STATE_ASSIGNED:
+        return bool(task.status.err)
+    return context.node_fit(task) is NodeFit.LOST
+
+
+def _is_steady(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task has not changed for `ISOLATED_AFTER`."""
+    changed_at = context.clock.time_of(task, task.updated_at)
+    return is_over(changed_at + ISOLATED_AFTER, ISOLATED_AFTER, context.now)
+
+
+@edit
+def _evict(tx: Transaction, task_id: str) -> None:
+    task = tx.get(pb.Task, task_id)
+    if task is not None and _awaits_eviction(task):
+        with tx.edit(task) as changed:
+            changed.evicted = True
