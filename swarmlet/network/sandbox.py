@@ -28,7 +28,10 @@ from swarmlet.network.ingress.policy_routing import ReturnPaths
 from swarmlet.network.netlink.links import list_links
 from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
 from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.netlink.sockets import server_connections
+from swarmlet.network.open_requests import has_request
 from swarmlet.network.overlay_spec import mac_of
+from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed, VirtualService
 
@@ -38,8 +41,6 @@ _BALANCER_RETRY_SECONDS = 0.05
 _BALANCER_TRIES = 40
 _QUIET_SECONDS = 0.1
 _DRAIN_POLL_SECONDS = 0.03
-# include/net/tcp_states.h, as /proc/net/tcp shows them
-_ESTABLISHED, _LISTENING = b"01", b"0A"
 
 log = structlog.get_logger(__name__)
 
@@ -331,17 +332,12 @@ class Sandbox:
 
 
 def _has_clients() -> bool:
-    """Whether the thread's namespace has a TCP connection at a port on which it also listens."""
-    listening, connected = set(), set()
-    for name in ("tcp", "tcp6"):
-        path = Path("/proc/thread-self/net", name)
-        if not path.exists():
-            continue
-        for line in path.read_bytes().splitlines()[1:]:
-            words = line.split(maxsplit=4)
-            port = words[1].rpartition(b":")[2]
-            if words[3] == _LISTENING:
-                listening.add(port)
-            elif words[3] == _ESTABLISHED:
-                connected.add(port)
-    return not listening.isdisjoint(connected)
+    """Whether a server in the thread's namespace has a connection that is not idle."""
+    try:
+        connections = server_connections()
+    except OSError:
+        # The kernel has no sock_diag.
+        return True
+    return any(
+        has_request(connection) or connection.idle_seconds < DRAIN_SECONDS for connection in connections
+    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
 from swarmlet.api import pb
@@ -11,9 +12,14 @@ from swarmlet.rules.port_targets import ipv6_address
 
 T = TypeVar("T")
 
-SERVING = (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST)
+SERVING = (
+    pb.ENDPOINT_STATE_ACTIVE,
+    pb.ENDPOINT_STATE_UNREACHABLE,
+    pb.ENDPOINT_STATE_LOST,
+    pb.ENDPOINT_STATE_NOT_READY,
+)
 """The states of the tasks that the leader wants requests to go to."""
-KEEPS_CONNECTIONS = (pb.ENDPOINT_STATE_DRAINING, pb.ENDPOINT_STATE_UNREACHABLE)
+KEEPS_CONNECTIONS = (pb.ENDPOINT_STATE_DRAINING, pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_NOT_READY)
 """The states of the tasks that get no new connections, and keep those that they have."""
 
 
@@ -99,6 +105,14 @@ class ServiceProxy(Protocol):
         """Makes a running task reachable from every node, and returns where. Raises OSError.
 
         Publishes the `host_ports` on this node.
+        """
+
+    async def wait_for_requests(
+        self, task: pb.Task, namespace: Path | None, addresses: Sequence[pb.EndpointAddress]
+    ) -> None:
+        """Returns when a draining task has no request in flight, or no other replica takes the new ones.
+
+        Has no time limit. Returns at once if the task's connections cannot be observed.
         """
 
     async def withdraw(self, task_id: str) -> None:

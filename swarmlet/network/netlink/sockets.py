@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import math
 import socket
+import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -17,13 +19,18 @@ from pyroute2.netlink.diag import (
     SS_SYN_SENT,
 )
 
-from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, encode
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, attributes, encode
 
 _SOCK_DESTROY = 21
 _WAITING = (SS_SYN_SENT, SS_ESTABLISHED, SS_FIN_WAIT1, SS_FIN_WAIT2)
 """The states in which a program may wait for its peer. In the others, it can read the end of the stream."""
 _STATES = sum(1 << state for state in (*_WAITING, SS_LISTEN))
 _ID_BYTES = 48
+_MESSAGE_BYTES = 72
+"""The size of `struct inet_diag_msg`, which attributes follow."""
+_INET_DIAG_INFO = 2
+_TCP_INFO = struct.Struct("=44xI4xI88xI4xII")
+"""Of `struct tcp_info`: last_data_sent, last_data_recv, notsent_bytes, data_segs_in and data_segs_out."""
 _MAPPED = bytes(10) + b"\xff\xff"
 """How an IPv4 address begins in a socket of IPv6."""
 
@@ -47,17 +54,35 @@ class TcpSocket(NamedTuple):
     """Has a cookie, so it never means a later socket with the same ends."""
 
 
+class ServerConnection(NamedTuple):
+    """An established connection to a port on which the namespace listens."""
+
+    ends: Ends
+    received_seconds_ago: float
+    """Since data last arrived; infinite if none has."""
+    sent_seconds_ago: float
+    """Since data was last sent; infinite if none was."""
+    idle_seconds: float
+    """Since data last moved in either direction, or else since the handshake."""
+    has_unsent_data: bool
+
+
 class _Request(nlmsg):  # type: ignore[misc]
     """`struct inet_diag_req_v2`, with a socket's id as the kernel has listed it."""
 
-    fields = (("family", "B"), ("protocol", "B"), ("__pad", "2x"), ("states", "I"), ("id", f"{_ID_BYTES}s"))
+    fields = (
+        ("family", "B"),
+        ("protocol", "B"),
+        ("ext", "B"),
+        ("__pad", "x"),
+        ("states", "I"),
+        ("id", f"{_ID_BYTES}s"),
+    )
 
 
 def waiting_sockets() -> list[TcpSocket]:
     """Returns the sockets in which a program may wait for its peer. Raises OSError."""
-    with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
-        entries = kernel.dump(SOCK_DIAG_BY_FAMILY, _request(socket.AF_INET))
-        entries += kernel.dump(SOCK_DIAG_BY_FAMILY, _request(socket.AF_INET6))
+    entries = _dump()
     listening = {entry[4:6] for entry in entries if entry[1] == SS_LISTEN}
     # `struct inet_diag_msg`, read without pyroute2, which would take seconds for 10,000 of them.
     return [
@@ -65,6 +90,23 @@ def waiting_sockets() -> list[TcpSocket]:
         for entry in entries
         if entry[1] != SS_LISTEN
     ]
+
+
+def server_connections() -> list[ServerConnection]:
+    """Returns the connections of the namespace's servers, accepted or still queued. Raises OSError."""
+    entries = _dump(extensions=1 << (_INET_DIAG_INFO - 1))
+    listening = {entry[4:6] for entry in entries if entry[1] == SS_LISTEN}
+    connections = []
+    for entry in entries:
+        if entry[1] != SS_ESTABLISHED or entry[4:6] not in listening:
+            continue
+        info = attributes(entry, _MESSAGE_BYTES).get(_INET_DIAG_INFO, b"").ljust(_TCP_INFO.size, b"\0")
+        sent_ms, received_ms, unsent_bytes, segments_in, segments_out = _TCP_INFO.unpack_from(info)
+        received = received_ms / 1000 if segments_in else math.inf
+        sent = sent_ms / 1000 if segments_out else math.inf
+        idle = min(sent_ms, received_ms) / 1000
+        connections.append(ServerConnection(_ends(entry), received, sent, idle, unsent_bytes > 0))
+    return connections
 
 
 def destroy(sockets: Iterable[TcpSocket]) -> bool:
@@ -81,8 +123,16 @@ def destroy(sockets: Iterable[TcpSocket]) -> bool:
         return all(refusal.number != errno.EOPNOTSUPP for refusal in kernel.apply(requests))
 
 
-def _request(family: int, kernel_id: bytes = bytes(_ID_BYTES)) -> bytes:
-    return encode(_Request, family=family, protocol=socket.IPPROTO_TCP, states=_STATES, id=kernel_id)
+def _dump(extensions: int = 0) -> list[bytes]:
+    with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
+        requests = (_request(family, extensions=extensions) for family in (socket.AF_INET, socket.AF_INET6))
+        return [entry for request in requests for entry in kernel.dump(SOCK_DIAG_BY_FAMILY, request)]
+
+
+def _request(family: int, kernel_id: bytes = bytes(_ID_BYTES), extensions: int = 0) -> bytes:
+    return encode(
+        _Request, family=family, protocol=socket.IPPROTO_TCP, ext=extensions, states=_STATES, id=kernel_id
+    )
 
 
 def _ends(entry: bytes) -> Ends:

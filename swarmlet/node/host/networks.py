@@ -25,6 +25,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.dns.metrics import Counts
+from swarmlet.network.open_requests import wait_for_requests
 from swarmlet.network.plugin.ipam import SPEC_DIRECTORY
 from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.proxy.server import PortProxy
@@ -167,6 +168,7 @@ class NodeNetwork:
     _keeping_dns_fallback: asyncio.Task[None] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
+        self._table = EndpointTable()
         self._ports = PortProxy(self.listen_address)
         self._task_ports = TaskPorts(self.listen_address, self.node_address)
         self._chosen: PortProxy | KernelDataplane = self._ports
@@ -206,6 +208,7 @@ class NodeNetwork:
         await self._taking_up.run_shielded(self._apply_table(table))
 
     async def _apply_table(self, table: EndpointTable) -> None:
+        self._table = table
         self.known = table.networks
         if self._standalone_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
@@ -258,6 +261,18 @@ class NodeNetwork:
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
         return await self._task_ports.expose(task_id, addresses)
+
+    async def wait_for_requests(
+        self, task: pb.Task, namespace: Path | None, addresses: Sequence[pb.EndpointAddress]
+    ) -> None:
+        has_own_namespace = self.runtime.name == "docker"
+        location = (
+            namespace if namespace and has_own_namespace else {address.address for address in addresses}
+        )
+        try:
+            await wait_for_requests(task, location, lambda: self._table)
+        except (SwarmletError, OSError) as error:
+            log.debug("cannot observe the requests of a task", task=task.id, error=str(error))
 
     async def withdraw(self, task_id: str) -> None:
         self._task_ports.withdraw(task_id)
