@@ -4,8 +4,8 @@ A machine drives one `TaskController` towards the desired state, step by step, a
 reaches. It knows nothing of managers: the worker sets its desired state and receives its statuses. Observed
 states only move forward, and so does the desired one.
 
-RUNNING means that the task serves: it runs, is healthy, and has accepted a connection at each of its routed
-ports. Rollouts, balancers, routers and commands rely on that state alone.
+RUNNING means that the task runs, has passed its health check, and has listened on its routed ports. Whether
+it is also ready for connections is a separate part of its status, which `agent.ports` keeps up to date.
 
 Some waits have no limit, because giving up could run a task twice. Each wait that lasts therefore puts its
 reason into the task's status.
@@ -23,15 +23,15 @@ from datetime import datetime
 import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from swarmlet.agent import routed_ports
+from swarmlet.agent.ports.watcher import PortWatcher
 from swarmlet.api import pb, taskstate
-from swarmlet.api.errors import NotFound
 from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
-from swarmlet.rules.routes.closed_ports import describe_closed
+from swarmlet.rules.closed_ports import describe_closed
+from swarmlet.rules.readiness import route_timeout_seconds, routed_ports
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.util.backoff import Backoff
-from swarmlet.util.task_set import cancel, first_of
+from swarmlet.util.task_set import first_of
 
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 5.0
@@ -85,6 +85,7 @@ class TaskMachine:
         self._last_return = Timestamp()
         self._wait_reason: Callable[[], str] = str
         self.controller = make_controller(self._progress)
+        self._ports = PortWatcher(task, now, self._report_ports)
         self._network = network
         self._now = now
         self._changed = changed
@@ -219,9 +220,8 @@ class TaskMachine:
             with self._explaining(self._why_not_started):
                 await running.enter_async_context(self._running(self.task, self.controller))
             self._has_run = True
-            if self.status.state == pb.TASK_STATE_RUNNING:
-                await self._serve_adopted()
-            elif await self._opens_ports():
+            await running.enter_async_context(self._ports.watching(self.controller))
+            if self.status.state == pb.TASK_STATE_RUNNING or await self._opens_ports():
                 await self._serve()
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
 
@@ -237,20 +237,9 @@ class TaskMachine:
         self._enter(pb.TASK_STATE_RUNNING, "started", await self._expose())
         await self.controller.wait()
 
-    async def _serve_adopted(self) -> None:
-        """Serves an adopted task while checking its ports.
-
-        An older version may have started the task unchecked. Its closed ports are only reported.
-        """
-        checking = asyncio.create_task(self._until_ports_open())
-        try:
-            await self._serve()
-        finally:
-            await cancel(checking)
-
     async def _opens_ports(self) -> bool:
         """Waits for the task's routed ports; False if it completes first. Raises TaskFailed."""
-        if not routed_ports.routed_ports(self.task):
+        if not routed_ports(self.task):
             return True
         try:
             first, *_ = await first_of(self.controller.wait(), self._ports_open_in_time())
@@ -261,27 +250,15 @@ class TaskMachine:
 
     async def _ports_open_in_time(self) -> bool:
         """Waits for the routed ports to open. Returns True, or raises PortsClosed."""
-        seconds = routed_ports.timeout_of(self.task)
+        seconds = route_timeout_seconds(self.task)
         try:
             with self._explaining(self._why_closed):
-                await asyncio.wait_for(self._until_ports_open(), seconds)
+                await asyncio.wait_for(self._ports.routes_listen.wait(), seconds)
         except TimeoutError:
             closed = self.status.closed_ports
             reason = describe_closed(closed) if closed.ports else "its routed ports are closed"
             raise PortsClosed(f"task: after {seconds:.0f} s, {reason}") from None
         return True
-
-    async def _until_ports_open(self) -> None:
-        namespace = self.controller.network_namespace()
-        if namespace is None or not routed_ports.routed_ports(self.task):
-            return
-        try:
-            await routed_ports.wait_until_open(self.task, namespace, self._report_closed)
-        except NotFound:
-            # The task has ended, and the controller is about to say why.
-            await asyncio.Event().wait()
-        if self.status.state == pb.TASK_STATE_RUNNING:
-            self._report_closed(pb.ClosedPorts())
 
     async def _wait_for_predecessors(self) -> None:
         """Waits for earlier tasks of the slot, however long they take: two must not run at once by accident.
@@ -384,16 +361,14 @@ class TaskMachine:
         if not self.has_ended and self.status.state < pb.TASK_STATE_RUNNING:
             self._publish(self._next_status(self.status.state, message))
 
-    def _report_closed(self, closed: pb.ClosedPorts) -> None:
-        if closed == self.status.closed_ports:
-            return
+    def _report_ports(self) -> None:
         status = deepcopy(self.status)
-        status.ClearField("closed_ports")
-        if closed.ports:
-            status.closed_ports.CopyFrom(closed)
-        if status.state == pb.TASK_STATE_STARTING:
-            status.message = describe_closed(closed)
-        self._publish(status)
+        self._ports.fill(status)
+        if status.state == pb.TASK_STATE_STARTING and not self._ports.routes_listen.is_set():
+            status.closed_ports.CopyFrom(self._ports.report.closed_ports)
+            status.message = describe_closed(status.closed_ports)
+        if status != self.status:
+            self._publish(status)
 
     def _enter(
         self,
@@ -436,6 +411,7 @@ class TaskMachine:
         container = self.controller.container_status()
         if container is not None:
             status.container_status.CopyFrom(container)
+        self._ports.fill(status)
         return status
 
     def _publish(self, status: pb.TaskStatus) -> None:

@@ -207,6 +207,9 @@ class Worker:
             task.stop_signal,
             task.stop_grace_period_ns,
         )
+        if task.expected_ports != machine.task.expected_ports:
+            machine.task.expected_ports.CopyFrom(task.expected_ports)
+            self._note(machine)
         if task.desired_state > machine.desired:
             machine.desire(task.desired_state)
             self._note(machine)

@@ -220,6 +220,7 @@ EXTRAS = Record(
         "max_concurrent": Count(api="MaxConcurrent"),
         "max_unavailable": Count(api="MaxUnavailable"),
         "max_unavailable_group": Text(api="Group"),
+        "no_port_check": Flag(api="NoPortCheck"),
         "update_canary": Count(api="CanaryTasks"),
         "update_canary_wait": Duration(api="CanaryWait"),
         # Also here, since Docker's client refuses a file that has it among the service's own keys.

@@ -83,6 +83,7 @@ class ServiceConverter:
             "Mode": self._mode(),
             "Backup": self._extras.get("Backup"),
             "FollowImage": self._extras.get("FollowImage"),
+            "NoPortCheck": self._extras.get("NoPortCheck"),
             "UpdateConfig": deploy.get("UpdateConfig"),
             "RollbackConfig": deploy.get("RollbackConfig"),
             "EndpointSpec": {

@@ -19,9 +19,9 @@ from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
+from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.departure import down_cause, is_silent
-from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.volumes import describe_mark, volume_names

@@ -226,6 +226,12 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         network = reported.get(network_id, pb.ServiceNetwork())
         here = tasks[network_id]
         active = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_ACTIVE]
+        # Members of a cluster resolve each other before they listen.
+        named = [
+            task
+            for task in here
+            if task.endpoint.state in (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_NOT_READY)
+        ]
         draining = [task for task in here if task.endpoint.state in KEEPS_CONNECTIONS]
         unreachable = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_UNREACHABLE]
         texts = (network.virtual_ip, "" if without_ipv6 else network.virtual_ip6)
@@ -242,7 +248,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
                 name=service.service_name,
                 aliases=tuple(network.aliases),
                 virtual_ips=virtual_ips,
-                tasks=tuple(_named(service, task) for task in active),
+                tasks=tuple(_named(service, task) for task in named),
                 starting=tuple(_named(service, task) for task in here if task.endpoint.has_begun),
                 unreachable=tuple(_named(service, task) for task in unreachable),
                 stack=service.stack,

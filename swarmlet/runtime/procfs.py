@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 _PROC = Path("/proc")
+OWN_NAMESPACE = Path("/proc/self/ns/net")
+"""The network namespace of the daemon, which process tasks share."""
 
 
 @dataclass(frozen=True)

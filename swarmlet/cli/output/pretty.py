@@ -74,6 +74,7 @@ def pretty_service(service: pb.Service) -> str:
         *_rollout("RollbackConfig", "Rollback order:    ", spec.rollback_config),
         *_gates(spec),
         *_budget(service),
+        *(["Port Check:\toff"] if service.spec.no_port_check else []),
         "ContainerSpec:",
         f" Image:\t\t{container.image}",
         *_container(container),

@@ -7,9 +7,9 @@ from swarmlet.api.features import PORT_CHECKS_LEVEL, ROUTE_OPTIONS_LEVEL
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.revision import Revision
-from swarmlet.rules.routes.closed_ports import describe_closed
 from swarmlet.rules.routes.router import why_no_routes
 from swarmlet.rules.routes.spec import route_name, target_in_task
 from swarmlet.rules.writers import why_one_writer

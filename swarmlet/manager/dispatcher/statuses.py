@@ -200,6 +200,8 @@ def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> C
             if status.state == pb.TASK_STATE_RUNNING and not changed.HasField("running_since"):
                 # By the managers' clock, as updates are monitored by this time: an agent's may be hours off.
                 changed.running_since.FromDatetime(now)
+            if task.status.not_ready.is_starting and taskstate.has_been_ready(changed):
+                changed.ready_since.FromDatetime(now)
             if not taskstate.is_terminal(task.status.state) and _is_excused(transaction.view, changed):
                 changed.status.interrupted = True
 

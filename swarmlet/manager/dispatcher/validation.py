@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.rules.error_redaction import redact_error
+from swarmlet.rules.readiness import PORTS_MAX
 from swarmlet.store.tables import Table
 
 FIRST_MESSAGES = ("hello", "not_ready", "copy", "indirect_heartbeat")
@@ -93,10 +94,20 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
         )
         status.err = error[:TEXT_LENGTH_MAX]
         status.wait_reason = status.wait_reason[:TEXT_LENGTH_MAX]
+        _bound_readiness(status)
         status.output = status.output[-TEXT_LENGTH_MAX:]
         _check_size("the status of a task", update, STATUS_BYTES_MAX + 4 * task.endpoint.ByteSize())
         known.append(update)
     return known
+
+
+def _bound_readiness(status: pb.TaskStatus) -> None:
+    if status.HasField("not_ready"):
+        status.not_ready.reason = status.not_ready.reason[:TEXT_LENGTH_MAX]
+    observed = status.observed_ports
+    # Other nodes are told to check these ports.
+    for ports in filter(None, (observed.listening, observed.called, observed.abandoned)):
+        ports[:] = [port for port in ports[:PORTS_MAX] if 0 < port < 1 << 16]
 
 
 def _check_size(what: str, message: Message, bytes_max: int) -> None:

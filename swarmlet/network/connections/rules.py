@@ -1,5 +1,7 @@
 """Decides which tasks get this node's new connections, and which lose those that they have. Pure.
 
+Ready tasks are preferred. If none can be reached, all running tasks get connections.
+
 Only probes count, not what the leader says of a node: a daemon may be silent while its containers serve.
 
     the task's node       connections to it                          connections from it
@@ -64,10 +66,11 @@ def judge(
 ) -> Judged:
     """Decides about the tasks of one service. `encrypted`: by network id. `ejected`: all but good paths."""
     tasks = service.endpoints
-    if not ejected and not any(task.absence or task.state in _MARKS for task in tasks):
+    if not ejected and not any(task.absence or task.readiness or task.state in _MARKS for task in tasks):
         return Judged(service)
     silences = [max(ejected.get(path, Silence.NONE) for path in paths_of(encrypted, task)) for task in tasks]
-    used = _used(tasks, silences)
+    reachable = _most_reachable(tasks, silences, range(len(tasks)))
+    used = _most_reachable(tasks, silences, _ready(tasks, silences)) or reachable
     has_alternative = any(silences[index] < Silence.SHORT for index in used)
     server_limit = Silence.LONG if has_alternative else Silence.EXPIRED
     taken_slots = {task.slot for task in tasks if task.slot and _has_taken_its_slot(task)}
@@ -80,6 +83,8 @@ def judge(
         if silence >= (Silence.LONG if has_successor else Silence.FINAL):
             lost_callers.append(task.task_id)
         state = pb.ENDPOINT_STATE_ACTIVE if index in used else _unused_state(task, is_lost=is_lost)
+        if index in reachable and index not in used:
+            state = pb.ENDPOINT_STATE_NOT_READY
         if state != task.state:
             marked = deepcopy(service) if marked is service else marked
             marked.endpoints[index].state = state
@@ -97,14 +102,31 @@ def is_probed(task: pb.TaskEndpoint) -> bool:
     return task.state in SERVING or bool(task.absence)
 
 
-_MARKS: Final = (pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST)
+_MARKS: Final = (pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST, pb.ENDPOINT_STATE_NOT_READY)
 """The states that only a table saved by an earlier daemon can bring."""
 
 
-def _used(tasks: Sequence[pb.TaskEndpoint], silences: Sequence[Silence]) -> set[int]:
-    """Returns the indexes of the tasks that get new connections: the best kind that the service has."""
-    serving = [index for index, task in enumerate(tasks) if _is_serving(task)]
-    absent = [index for index, task in enumerate(tasks) if task.absence == pb.ABSENCE_MAY_SERVE]
+def _ready(tasks: Sequence[pb.TaskEndpoint], silences: Sequence[Silence]) -> list[int]:
+    """Returns the indexes of the ready tasks whose nodes answer.
+
+    Stalled tasks count too if they outnumber the others. That is overload, which fewer replicas would worsen.
+    """
+    answering = [
+        index
+        for index, task in enumerate(tasks)
+        if silences[index] < Silence.SHORT and (_is_serving(task) or task.absence == pb.ABSENCE_MAY_SERVE)
+    ]
+    ready = [index for index in answering if tasks[index].readiness == pb.READINESS_READY]
+    stalled = [index for index in answering if tasks[index].readiness == pb.READINESS_STALLED]
+    return ready + stalled if len(stalled) > len(ready) else ready
+
+
+def _most_reachable(
+    tasks: Sequence[pb.TaskEndpoint], silences: Sequence[Silence], candidates: Sequence[int]
+) -> set[int]:
+    """Returns those of the candidate indexes whose tasks have the best kind of path."""
+    serving = [index for index in candidates if _is_serving(tasks[index])]
+    absent = [index for index in candidates if tasks[index].absence == pb.ABSENCE_MAY_SERVE]
     return (
         {index for index in serving if silences[index] is Silence.NONE}
         or {index for index in serving if silences[index] is Silence.PROBATION}

@@ -60,6 +60,7 @@ _OPEN = [struct.pack("HHB", 5, 1, state) for state in (3, 4)]
 _UNFINISHED = [*_OPEN, struct.pack("HHB", 5, 1, 5)]
 """Also the state of a TCP connection in which only one end has finished sending."""
 _MARKS_MAX = 32
+_SAMPLE_MAX = 2_000
 
 log = structlog.get_logger(__name__)
 
@@ -109,6 +110,19 @@ def connections_with(addresses: Collection[bytes]) -> list[Connection]:
                 mark = values[_MARK] if any(values.get(_MARK, b"")) else b""
                 found.append(Connection(at_client, at_server, mark, _OPEN[0] in entry))
     return found
+
+
+def called_ports(own: Collection[bytes]) -> set[int]:
+    """Returns the TCP ports of these packed addresses to which other addresses have connected.
+
+    Unlike the socket table, conntrack remembers closed connections. Of a large table, a sample is read.
+    """
+    if not int(_COUNT.read_text()):
+        return set()
+    with RouteSocket(NETLINK_NETFILTER) as kernel:
+        entries = kernel.sample(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC), _SAMPLE_MAX)
+    replies = (_tcp_ends(attributes(entry, start=4)[_REPLY]) for entry in entries)
+    return {ends.own_port for ends in replies if ends and ends.own in own and ends.peer not in own}
 
 
 def forget(inactive: Mapping[Address, Collection[Address]]) -> None:

@@ -141,6 +141,10 @@ class RouteSocket:
                 break
         return found
 
+    def sample(self, kind: int, payload: bytes, limit: int) -> list[bytes]:
+        """Like `dump`, but stops after `limit` objects. Close the socket afterwards."""
+        return self._dump(kind, payload, limit)[0]
+
     def get(self, kind: int, payload: bytes) -> bytes | None:
         """The payload of the one object that a request selects; None if it does not exist."""
         sent = self._send([NetlinkRequest(kind, 0, payload, "")])
@@ -171,7 +175,7 @@ class RouteSocket:
                     refusals += _refusal(sent[header["sequence_number"]], *_error(data))
         return refusals
 
-    def _dump(self, kind: int, payload: bytes) -> tuple[list[bytes], bool]:
+    def _dump(self, kind: int, payload: bytes, limit: int | None = None) -> tuple[list[bytes], bool]:
         """Returns the payloads of one dump, and whether nothing changed meanwhile."""
         found: list[bytes] = []
         whole = True
@@ -184,6 +188,8 @@ class RouteSocket:
                     raise OSError(number, text)
                 break
             found.append(data)
+            if len(found) == limit:
+                break
         return found, whole
 
     def _send(self, changes: Sequence[NetlinkRequest]) -> dict[int, NetlinkRequest]:

@@ -68,6 +68,7 @@ from swarmlet.runtime.process.health import HealthCheck, monitor_health
 from swarmlet.runtime.process.logs import LogClock, read_logs
 from swarmlet.runtime.process.supervisor import Program, Redirection, SupervisedProgram, run_briefly
 from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
+from swarmlet.runtime.procfs import OWN_NAMESPACE
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet, first_of, run_to_completion
 
@@ -412,7 +413,7 @@ class ProcessController(Controller):
         return [found[key] for key in sorted(found)]
 
     def network_namespace(self) -> Path | None:
-        return None
+        return OWN_NAMESPACE
 
     def port_status(self) -> pb.PortStatus | None:
         return None  # The node publishes them, see `endpoint_addresses`.

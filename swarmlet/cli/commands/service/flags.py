@@ -293,6 +293,7 @@ _SWITCHES: tuple[tuple[str, str], ...] = (
     ("--backup-stop", "Stop the service while its volumes are backed up"),
     ("--init", "Use an init inside each service container to forward signals and reap processes"),
     ("--no-healthcheck", "Disable any container-specified HEALTHCHECK"),
+    ("--no-port-check", "Count tasks as ready without waiting until they accept connections"),
     ("--no-resolve-image", "Do not query the registry to resolve image digest and supported platforms"),
     ("--pin-volumes", "Run tasks only on the node with their volumes and paths, and wait for it"),
     ("--privileged", "Give extended privileges to the containers"),

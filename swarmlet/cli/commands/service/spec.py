@@ -35,7 +35,7 @@ _HEALTH = {
     "health_start_period": "start_period_ns",
     "health_start_interval": "start_interval_ns",
 }
-SERVICE = {"follow_image": "follow_image_ns"}
+SERVICE = {"follow_image": "follow_image_ns", "no_port_check": "no_port_check"}
 CONTAINER = {
     "hostname": "hostname",
     "init": "init",

@@ -63,6 +63,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
         node_id=task.node_id,
         state=pb.ENDPOINT_STATE_STARTING if absence else _state_of(task, is_reachable=is_reachable),
         absence=absence,
+        readiness=_readiness_of(task),
         addresses=task.status.endpoint_addresses,
         ports=_own_ports(task, entry.ports),
         networks=_task_networks(task),
@@ -206,6 +207,14 @@ def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueTyp
     return pb.ENDPOINT_STATE_ACTIVE if is_active else pb.ENDPOINT_STATE_DRAINING
 
 
+def _readiness_of(task: pb.Task) -> pb.Readiness.ValueType:
+    status = task.status
+    if not (status.HasField("not_ready") or status.health_error or task.evicted):
+        return pb.READINESS_READY
+    may_be_busy = not (status.not_ready.is_starting or status.closed_ports.ports or status.health_error)
+    return pb.READINESS_STALLED if status.not_ready.stalled_ports and may_be_busy else pb.READINESS_NOT_READY
+
+
 def _has_begun(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_STARTING and not task.one_off
 
@@ -221,6 +230,7 @@ def endpoint_facts(task: pb.Task) -> object:
         is_serving,
         task.may_return,
         _has_begun(task),
+        _readiness_of(task),
         [a.SerializeToString() for a in task.status.endpoint_addresses],
         [(a.network.id, list(a.addresses)) for a in task.networks_attachments],
     )

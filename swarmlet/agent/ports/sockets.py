@@ -1,0 +1,178 @@
+"""All I/O of the port checks: reads a task's sockets from the kernel, so its image needs nothing for that."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from ipaddress import ip_interface
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
+from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
+from swarmlet.network.netlink.listeners import WILDCARDS, Address, SocketEntry, SocketTable
+from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.rules.readiness import routed_ports
+from swarmlet.runtime.base import TaskController
+from swarmlet.runtime.procfs import OWN_NAMESPACE
+from swarmlet.util.task_set import run_to_completion
+
+CONNECT_SECONDS = 1.0
+_UNBOUND_ADDRESS = "127.255.255.254"
+"""A lookup of this address finds only a listener on all addresses."""
+_COUNTERS = Path("/proc/thread-self/net/snmp")
+_HOST_SANDBOX = "default"
+"""The engine's name for the namespace of containers on the host's network."""
+
+T = TypeVar("T")
+
+log = structlog.get_logger(__name__)
+
+
+class Probe(NamedTuple):
+    server: Address
+    client: Address
+
+
+@asynccontextmanager
+async def open_sockets(task: pb.Task, controller: TaskController) -> AsyncIterator[TaskSockets | None]:
+    """Yields the sockets of a started task, or None if they cannot be observed. Raises NotFound."""
+    namespace = controller.network_namespace()
+    own_address = ""
+    if namespace == OWN_NAMESPACE:
+        own_address = next((endpoint.address for endpoint in controller.endpoint_addresses()), "")
+        namespace = namespace if own_address else None
+    if namespace is None or namespace.name == _HOST_SANDBOX:
+        yield None
+        return
+    sockets = TaskSockets(task, namespace, own_address)
+    with ExitStack() as files:
+        yield sockets if await sockets.open(files) else None
+
+
+class TaskSockets:
+    """The TCP sockets of one task. A process shares the daemon's namespace, and has `own_address` there."""
+
+    def __init__(self, task: pb.Task, namespace: Path, own_address: str) -> None:
+        self._task_id = task.id
+        self._namespace = namespace
+        self._own_address = own_address
+        addresses = {
+            ip_interface(text).ip: attachment.network.spec.ingress
+            for attachment in task.networks_attachments
+            for text in attachment.addresses
+        }
+        self._packed = {address.packed for address, is_ingress in addresses.items() if not is_ingress}
+        self._ipv4 = [str(address) for address in addresses if address.version == 4]
+        self._ingress = [str(ip) for ip, is_ingress in addresses.items() if is_ingress and ip.version == 4]
+        ports = task.endpoint.spec.ports
+        self._ingress_ports = routed_ports(task) | {
+            port.target_port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS
+        }
+        self.has_table = False
+        """False if the kernel lacks sock_diag. Then only `connect` tells anything."""
+
+    async def open(self, files: ExitStack) -> bool:
+        """Opens what the other methods read, and returns whether that worked. Raises NotFound."""
+
+        def open_files() -> None:
+            self._counters = files.enter_context(_COUNTERS.open("rb", buffering=0))
+            with suppress(OSError):
+                self._table = files.enter_context(closing(SocketTable()))
+                self._table.listeners()
+                self.has_table = True
+
+        try:
+            await self._in_namespace(open_files)
+        except OSError as error:
+            log.warning("cannot check the ports of a task", task=self._task_id, error=str(error))
+            return False
+        return True
+
+    def listener(self, port: int) -> SocketEntry | None:
+        """Returns the listener that the task's clients reach at this port."""
+        for address in self._addresses(port) if self.has_table else ():
+            if entry := self._table.lookup((address, port)):
+                return entry
+        return None
+
+    def listeners(self) -> list[SocketEntry]:
+        """Returns all listeners of the task's programs, also those that clients cannot reach."""
+        entries = self._table.listeners() if self.has_table else []
+        if self._own_address:
+            # Which process has a listener on a common address is unknown.
+            return [
+                entry
+                for entry in entries
+                if entry.host == self._own_address
+                or (entry.port in self._ingress_ports and entry.host in ("127.0.0.1", *WILDCARDS))
+            ]
+        return [entry for entry in entries if entry.host not in (ENGINE_RESOLVER, RESOLVER_ADDRESS)]
+
+    async def connect(self, port: int) -> Probe | None:
+        """Opens a connection and closes it at once. Returns None if that fails.
+
+        The connection stays in the accept queue until the program takes it. Closing it also queues it on a
+        listener with TCP_DEFER_ACCEPT, and keeps no worker waiting for a request.
+        """
+        host = self._addresses(port)[0]
+        if not self._own_address and (listener := self.listener(port)):
+            # On a node without overlays, the container lacks the task's addresses.
+            host = "127.0.0.1" if listener.host in WILDCARDS else listener.host
+        with suppress(OSError, NotFound), ExitStack() as opened:
+            connection = await self._in_namespace(lambda: opened.enter_context(socket.socket()))
+            connection.setblocking(False)
+            async with asyncio.timeout(CONNECT_SECONDS):
+                await asyncio.get_running_loop().sock_connect(connection, (host, port))
+            probe = Probe((host, port), connection.getsockname())
+            # If the kernel chooses the same number for the source port, the socket connects to itself.
+            return probe if probe.client != probe.server else None
+        return None
+
+    def is_queued(self, probe: Probe) -> bool:
+        entry = self._table.lookup(*probe)
+        return entry is not None and entry.is_queued
+
+    async def queued(self, listener: SocketEntry) -> set[int]:
+        """Returns an id for each connection in the listener's accept queue."""
+        return await run_to_completion(asyncio.to_thread(self._table.queued, listener))
+
+    def connection_count(self) -> int:
+        """Returns how many connections the task has received; 0 if other tasks cannot call it."""
+        if self._own_address or not self._packed:
+            return 0
+        self._counters.seek(0)
+        tcp_counters = self._counters.read(8192).rpartition(b"\nTcp: ")[2]
+        return int(tcp_counters.split(maxsplit=6)[5])  # PassiveOpens
+
+    async def called_ports(self) -> set[int]:
+        """Returns the ports to which others have recently connected over the task's networks."""
+
+        def read() -> set[int]:
+            # Slow to import, and a node without an engine never needs it.
+            from swarmlet.network.netlink import conntrack
+
+            return conntrack.called_ports(self._packed)
+
+        with suppress(OSError, NotFound):
+            return await self._in_namespace(read)
+        return set()
+
+    def _addresses(self, port: int) -> Sequence[str]:
+        if self._own_address:
+            return [self._own_address]
+        if self._ingress and port in self._ingress_ports:
+            return self._ingress
+        return self._ipv4 or [_UNBOUND_ADDRESS]
+
+    async def _in_namespace(self, work: Callable[[], T]) -> T:
+        def run() -> T:
+            with closing(Namespace(self._namespace)) as namespace:
+                return namespace.call(work)
+
+        return await run_to_completion(asyncio.to_thread(work if self._own_address else run))

@@ -1,0 +1,212 @@
+"""Polls the expected ports of one task for as long as it runs, and reports its readiness when that changes.
+
+A restarted daemon continues from the task's last status, so it repeats neither probes nor reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from copy import deepcopy
+from datetime import datetime
+from typing import Final
+
+import structlog
+
+from swarmlet.agent.ports.check import PortCheck, PortState
+from swarmlet.agent.ports.discovery import PortDiscovery
+from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
+from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
+from swarmlet.rules import readiness
+from swarmlet.rules.closed_ports import describe_closed, describe_stalled
+from swarmlet.runtime.base import TaskController
+from swarmlet.util.task_set import cancel
+
+STATUS_FIELDS: Final = ("closed_ports", "not_ready", "observed_ports")
+"""The fields of a task's status that a watcher fills."""
+POLL_SECONDS_MIN = 0.05
+POLL_SECONDS_ALERT = 0.25
+POLL_SECONDS_IDLE = 1.5
+QUICK_START_SECONDS = 30.0
+
+log = structlog.get_logger(__name__)
+
+
+class PortWatcher:
+    def __init__(self, task: pb.Task, now: Callable[[], datetime], changed: Callable[[], None]) -> None:
+        """`task.expected_ports` may change at any time. `changed` is called after `report` has changed."""
+        self.report = pb.TaskStatus()
+        """Has only the `STATUS_FIELDS`."""
+        self.routes_listen = asyncio.Event()
+        """Set once the task has listened on all its routed ports, or if that cannot be observed."""
+        self._task = task
+        self._now = now
+        self._changed = changed
+        self._routed = readiness.routed_ports(task)
+        self._checks: dict[int, PortCheck] = {}
+        self._expected: pb.ExpectedPorts | None = None
+        self._findings: object = None
+        self._since: dict[str, float] = {}
+        self._is_starting = task.status.state < pb.TASK_STATE_RUNNING or task.status.not_ready.is_starting
+        self._abandoned = set(task.status.observed_ports.abandoned)
+        _copy_fields(task.status, self.report)
+
+    def fill(self, status: pb.TaskStatus) -> None:
+        """Puts into the status what belongs to its state."""
+        if status.state == pb.TASK_STATE_RUNNING:
+            _copy_fields(self.report, status)
+        elif status.state > pb.TASK_STATE_RUNNING and self.report.not_ready.is_starting:
+            status.not_ready.CopyFrom(self.report.not_ready)
+
+    @asynccontextmanager
+    async def watching(self, controller: TaskController) -> AsyncIterator[None]:
+        """Watches a started task. `report` is current when the block begins."""
+        task = self._task
+        is_server = not (task.one_off or task.HasField("job_iteration") or task.endpoint.spec.is_router)
+        if not (is_server or self._routed) or controller.network_namespace() is None:
+            self._assume_ready()
+            yield
+            return
+        has_polled = asyncio.Event()
+        polling = asyncio.create_task(self._run(controller, has_polled))
+        polling.add_done_callback(lambda _: has_polled.set())
+        try:
+            await has_polled.wait()
+            yield
+        finally:
+            await cancel(polling)
+
+    async def _run(self, controller: TaskController, has_polled: asyncio.Event) -> None:
+        loop = asyncio.get_running_loop()
+        began_at = loop.time()
+        try:
+            async with open_sockets(self._task, controller) as sockets:
+                if sockets is not None:
+                    discovery = PortDiscovery(sockets, self._task, self.report.observed_ports, began_at)
+                    while True:
+                        await self._poll(sockets, discovery, loop.time())
+                        has_polled.set()
+                        seconds = self._interval_seconds(discovery, loop.time() - began_at)
+                        # All tasks poll at the same moments, so that an idle daemon wakes only once.
+                        await asyncio.sleep(seconds - (loop.time() + 0.01) % seconds + 0.01)
+        except NotFound:
+            # The controller is about to say why.
+            if self._task.expected_ports.required or self._task.expected_ports.movable:
+                self.report.not_ready.reason = "its container has ended"
+                self.report.not_ready.is_starting = self._is_starting
+            return
+        except Exception:
+            log.exception("cannot check the ports of a task", task=self._task.id)
+        self._assume_ready()
+
+    def _assume_ready(self) -> None:
+        self.report = pb.TaskStatus()
+        self.routes_listen.set()
+        self._changed()
+
+    def _interval_seconds(self, discovery: PortDiscovery, age_seconds: float) -> float:
+        if age_seconds < QUICK_START_SECONDS:
+            if self._is_starting:
+                return POLL_SECONDS_MIN
+            if discovery.published - discovery.listening:
+                return POLL_SECONDS_ALERT
+        is_alert = self._is_starting or any(check.queue_length for check in self._checks.values())
+        return POLL_SECONDS_ALERT if is_alert else POLL_SECONDS_IDLE
+
+    async def _poll(self, sockets: TaskSockets, discovery: PortDiscovery, now: float) -> None:
+        if self._expected != self._task.expected_ports:
+            self._update_checks(sockets)
+        has_changed = self._findings is None
+        for check in self._checks.values():
+            before = check.state
+            await check.poll(now)
+            has_changed |= check.state is not before
+        if has_changed:
+            discovery.scan(now)
+        if not self._task.expected_ports.is_disabled or not self.routes_listen.is_set():
+            await discovery.poll(now)
+        findings = discovery.listening, discovery.called
+        if (
+            has_changed
+            or findings != self._findings
+            or self.report.HasField("closed_ports")
+            or self._is_starting
+        ):
+            self._findings = findings
+            self._update_report(discovery, now, has_table=sockets.has_table)
+
+    def _update_checks(self, sockets: TaskSockets) -> None:
+        expected = self._expected = deepcopy(self._task.expected_ports)
+        ports = self._routed.union(expected.required, expected.movable) if sockets.has_table else self._routed
+        self._checks = {
+            port: self._checks.get(port) or self._new_check(sockets, port) for port in sorted(ports)
+        }
+        self._findings = None
+
+    def _new_check(self, sockets: TaskSockets, port: int) -> PortCheck:
+        state = PortState.STALLED if port in self.report.not_ready.stalled_ports else PortState.CLOSED
+        needs_probe = self._is_starting and port not in self.report.observed_ports.listening
+        return PortCheck(sockets, port, state, needs_probe=needs_probe, is_routed=port in self._routed)
+
+    def _update_report(self, discovery: PortDiscovery, now: float, *, has_table: bool) -> None:
+        expected = self._task.expected_ports
+        closed = self._ports_in(PortState.CLOSED)
+        self._abandoned &= closed
+        moved = closed.intersection(expected.movable)
+        has_moved = bool(moved) and readiness.listens_elsewhere(expected, discovery.listening)
+        if self._duration("moved", now, holds=has_moved) >= readiness.MOVED_SECONDS:
+            self._abandoned |= moved
+        closed -= self._abandoned
+        stalled = set() if expected.is_disabled else self._ports_in(PortState.STALLED)
+        self._is_starting &= bool(closed or stalled)
+
+        report = pb.TaskStatus()
+        if closed:
+            report.closed_ports.CopyFrom(pb.ClosedPorts(ports=sorted(closed), listening=discovery.addresses))
+        if has_table and not expected.is_disabled:
+            report.observed_ports.SetInParent()
+            report.observed_ports.listening.extend(sorted(discovery.listening))
+            report.observed_ports.called.extend(sorted(discovery.called))
+            report.observed_ports.abandoned.extend(sorted(self._abandoned))
+        if (closed or stalled) and not expected.is_disabled:
+            not_ready = report.not_ready
+            not_ready.CopyFrom(self.report.not_ready)
+            not_ready.stalled_ports[:] = sorted(stalled)
+            not_ready.reason = describe_closed(report.closed_ports) if closed else describe_stalled(stalled)
+            not_ready.is_starting = self._is_starting
+            not_ready.is_overdue |= self._is_starting and self._is_overdue(
+                closed & discovery.on_loopback, now
+            )
+            if not not_ready.HasField("since"):
+                not_ready.since.FromDatetime(self._now())
+        if not closed & self._routed:
+            self.routes_listen.set()
+        if report != self.report:
+            self.report = report
+            self._changed()
+
+    def _ports_in(self, state: PortState) -> set[int]:
+        return {port for port, check in self._checks.items() if check.state is state}
+
+    def _is_overdue(self, only_on_loopback: set[int], now: float) -> bool:
+        start_period = readiness.start_period_seconds(self._task)
+        on_loopback = self._duration("loopback", now, holds=bool(only_on_loopback))
+        starting = self._duration("starting", now, holds=True)
+        is_late = on_loopback >= readiness.LOOPBACK_SECONDS or starting >= readiness.TIMEOUT_SECONDS
+        return is_late and starting >= start_period
+
+    def _duration(self, condition: str, now: float, *, holds: bool) -> float:
+        """Returns for how many seconds the named condition has held without a break."""
+        if not holds:
+            self._since.pop(condition, None)
+            return 0.0
+        return now - self._since.setdefault(condition, now)
+
+
+def _copy_fields(source: pb.TaskStatus, target: pb.TaskStatus) -> None:
+    for name in STATUS_FIELDS:
+        target.ClearField(name)
+        if source.HasField(name):
+            getattr(target, name).CopyFrom(getattr(source, name))

@@ -1,0 +1,34 @@
+"""Describes the ports at which a task accepts no connections, for agents, commands and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from swarmlet.api import pb
+from swarmlet.util.plurals import plural
+
+
+def describe_closed(closed: pb.ClosedPorts) -> str:
+    """Returns a text like "nothing accepts connections on port 8080 (the task listens on 80)"."""
+    ports = _named(closed.ports)
+    suffixes = tuple(f":{port}" for port in closed.ports)
+    # "[::]" matters only at a closed port, where it means IPv6 alone.
+    shown = [each if each.endswith(suffixes) else each.removeprefix("[::]:") for each in closed.listening]
+    advice = "; it must listen on 0.0.0.0" if any(each.endswith(suffixes) for each in shown) else ""
+    listening = ", ".join(shown) or "no port"
+    return f"nothing accepts connections on {ports} (the task listens on {listening}{advice})"
+
+
+def describe_stalled(ports: Collection[int]) -> str:
+    return f"the task listens on {_named(ports)}, but does not accept connections"
+
+
+def describe_abandoned(observed: pb.ObservedPorts) -> str:
+    """Describes a task that counts as ready although it has not opened a port that other tasks called."""
+    listening = _named(observed.listening) if observed.listening else "no port"
+    abandoned = _named(observed.abandoned)
+    return f"listens on {listening}, and no longer on {abandoned}, which other tasks have called"
+
+
+def _named(ports: Collection[int]) -> str:
+    return f"{plural(len(ports), 'port')} {', '.join(map(str, sorted(ports)))}"

@@ -1,0 +1,107 @@
+"""Which TCP ports a task must serve to be ready, and how long it may take. Pure.
+
+A port is expected if it is routed, or if all replicas of the last good revision listened on it and it is in
+use: published, or called by other tasks. Nothing else is expected, so workers, UDP servers, standbys and
+unused ports never hold a task back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+
+from swarmlet.api import pb
+from swarmlet.rules.routes.spec import target_ports
+
+STALL_SECONDS = 120.0
+"""How long an update waits for a new task's ports before it is listed as stalled."""
+TIMEOUT_SECONDS = 600.0
+"""How long it waits before it fails, unless the task's start period is longer."""
+LOOPBACK_SECONDS = 60.0
+"""The same while the port is bound to loopback only."""
+MOVED_SECONDS = 30.0
+"""How long an unpublished port is awaited while the task listens elsewhere."""
+ROUTE_TIMEOUT_SECONDS, ROUTE_TIMEOUT_SECONDS_MIN = 120.0, 30.0
+PORTS_MAX = 64
+"""How many ports of a task are observed."""
+EPHEMERAL_PORT_MIN = 32768
+"""Linux chooses random ports from here on."""
+
+
+def routed_ports(task: pb.Task) -> set[int]:
+    return set() if task.one_off else set(target_ports(task.endpoint.spec.routes))
+
+
+def published_ports(endpoint: pb.EndpointSpec) -> set[int]:
+    """Returns the targets of the published TCP ports."""
+    return {port.target_port for port in _tcp_ports(endpoint)}
+
+
+def start_period_seconds(task: pb.Task) -> float:
+    return task.spec.container_spec.healthcheck.start_period_ns / 1e9
+
+
+def route_timeout_seconds(task: pb.Task) -> float:
+    """Returns how long the task may take to listen on its routed ports before it is stopped."""
+    start_period = start_period_seconds(task)
+    return max(start_period, ROUTE_TIMEOUT_SECONDS_MIN) if start_period else ROUTE_TIMEOUT_SECONDS
+
+
+def learn_ports(
+    known: pb.KnownPorts, digest: bytes, endpoint: pb.EndpointSpec, replicas: Sequence[pb.ObservedPorts]
+) -> pb.KnownPorts:
+    """Returns the known ports after an observation of the good revision's replicas, at least one.
+
+    Within a revision no port is forgotten: a replica that closes one has a fault.
+    """
+    common = set.intersection(*(set(replica.listening) for replica in replicas))
+    earlier = set(known.listening) if known.revision_digest == digest else set()
+    if len(replicas) == 1:
+        fixed = published_ports(endpoint).union(known.listening)
+        common = {port for port in common if port < EPHEMERAL_PORT_MIN or port in fixed}
+    listening = set(sorted(common | earlier)[:PORTS_MAX])
+    if not listening:
+        return pb.KnownPorts()
+    called = listening & set(known.called).union(*(replica.called for replica in replicas))
+    published = {port.target_port: port for port in _tcp_ports(endpoint) if port.target_port in listening}
+    is_confirmed = (len(replicas) > 1 and listening <= common) or (bool(earlier) and not known.is_tentative)
+    other = max((set(replica.listening) - listening for replica in replicas), key=len)
+    return pb.KnownPorts(
+        revision_digest=digest,
+        listening=sorted(listening),
+        called=sorted(called),
+        published=published.values(),
+        other=known.other if listening == earlier and len(other) <= len(known.other) else sorted(other),
+        is_tentative=not is_confirmed,
+    )
+
+
+def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec, *, is_release: bool) -> pb.ExpectedPorts:
+    """Returns what is expected of a task with this endpoint. A release may have changed its ports."""
+    if service.spec.no_port_check:
+        return pb.ExpectedPorts(is_disabled=True)
+    known = service.known_ports
+    if not known.listening:
+        return pb.ExpectedPorts()
+    targets = published_ports(endpoint)
+    required = targets.intersection(known.listening)
+    called = set(known.called) - targets - set(target_ports(endpoint.routes))
+    for old in (port for port in known.published if port.target_port not in targets):
+        new = {port.target_port for port in _tcp_ports(endpoint) if port.published_port == old.published_port}
+        if len(new) == 1:
+            required |= new
+            called.discard(old.target_port)
+    if called and (is_release or known.is_tentative):
+        unused = {*known.listening, *known.other} - required - called
+        return pb.ExpectedPorts(required=sorted(required), movable=sorted(called), unused=sorted(unused))
+    return pb.ExpectedPorts(required=sorted(required | called))
+
+
+def listens_elsewhere(expected: pb.ExpectedPorts, listening: Set[int]) -> bool:
+    """Whether the task listens on more than the unused ports that a program may open early, as for JMX."""
+    has_new_port = any(port < EPHEMERAL_PORT_MIN and port not in expected.unused for port in listening)
+    # Random ports differ in every task, so they can only be counted.
+    return has_new_port or len(listening) > len(expected.unused)
+
+
+def _tcp_ports(endpoint: pb.EndpointSpec) -> list[pb.PortConfig]:
+    return [port for port in endpoint.ports if port.protocol == pb.PORT_PROTOCOL_TCP]

@@ -1,0 +1,60 @@
+"""The TCP sockets of a simulated task, in place of `agent.ports.sockets`."""
+
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from swarmlet.agent.ports import watcher
+from swarmlet.network.netlink.listeners import SocketEntry
+from tests.simulated import SimulatedController
+
+
+class SimulatedSockets:
+    has_table = True
+
+    def __init__(self):
+        self.ports = set()
+        self.loopback_ports = set()
+        self.called = set()
+        self.accepts = True
+        self.probes = []
+        self.queue = []
+
+    def listener(self, port):
+        if self.accepts:
+            self.queue.clear()
+        is_visible = self.has_table and port in self.ports
+        return SocketEntry("0.0.0.0", port, len(self.queue)) if is_visible else None
+
+    def listeners(self):
+        on_loopback = (SocketEntry("127.0.0.1", port) for port in self.loopback_ports)
+        return [*filter(None, map(self.listener, self.ports)), *on_loopback]
+
+    async def connect(self, port):
+        if port not in self.ports:
+            return None
+        self.probes.append(port)
+        self.queue.append(object())
+        return self.queue[-1]
+
+    def is_queued(self, probe):
+        return not self.accepts and probe in self.queue
+
+    async def queued(self, listener):
+        return set(self.queue)
+
+    def connection_count(self):
+        return len(self.called)
+
+    async def called_ports(self):
+        return self.called
+
+
+def simulate_sockets(monkeypatch, sockets_of):
+    """Lets agents observe `sockets_of(task)`. None stands for a node that cannot observe."""
+
+    @asynccontextmanager
+    async def open_sockets(task, controller):
+        yield sockets_of(task)
+
+    monkeypatch.setattr(watcher, "open_sockets", open_sockets)
+    monkeypatch.setattr(SimulatedController, "network_namespace", lambda _: Path("net"))
