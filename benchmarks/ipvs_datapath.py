@@ -254,7 +254,7 @@ def count_instructions(deployments: Mapping[str, Deployment], rounds: int) -> Fi
     return found
 
 
-def _prepare_kernel() -> None:
+def prepare_kernel() -> None:
     """Sets up what Docker's balancers need, and its engine cannot arrange from a host of namespaces."""
     # New namespaces inherit this from the kernel's first one.
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
@@ -283,7 +283,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     if arguments[:1] == ["--inside"]:
-        _prepare_kernel()
+        prepare_kernel()
         print(json.dumps(asyncio.run(measure_inside(int(arguments[1])))))
         return 0
     parser = argparse.ArgumentParser(prog="python -m benchmarks.ipvs_datapath", description=__doc__)
