@@ -195,11 +195,15 @@ class Story:
         self._show.time("scaled from 3 to 6", await running - began)
 
     async def _update(self) -> None:
-        self._show.chapter("Rolling update, two tasks at a time, under that load")
+        self._show.chapter(
+            f"Rolling update under that load: version 2 needs {example.SLOW_START_SECONDS} s to listen, "
+            "and has no health check"
+        )
         sent, failed, began = self._load.outcome.total, self._load.outcome.failed, monotonic()
-        await self._swarmlet("service", "update", "--env-add", "VERSION=2", SERVICE)
+        slow_start = f"START_SECONDS={example.SLOW_START_SECONDS}"
+        await self._swarmlet("service", "update", "--env-add", "VERSION=2", "--env-add", slow_start, SERVICE)
         await self._until(self._is_updated, "the end of the update")
-        self._show.time("rolling update of 6, two at a time, 1 s monitor", monotonic() - began)
+        self._show.time("rolling update of 6 slow starters, two at a time", monotonic() - began)
         sent, failed = self._load.outcome.total - sent, self._load.outcome.failed - failed
         self._show.figure("requests during the update / failed", f"{sent} / {failed}")
         self._show.holds(

@@ -20,6 +20,8 @@ from swarmlet.runtime.engine_address import engine_url, socket_path
 
 TARGET_PORT = 8000
 PUBLISHED_PORT = 8080
+SLOW_START_SECONDS = 3
+"""How long the second version in the demos takes to listen."""
 IMAGE = "swarmlet.invalid/web:1"
 """Names a registry that cannot exist: without a registry in the name, engines would ask Docker Hub."""
 _FALLBACK_IMAGE = "busybox:stable"
@@ -28,7 +30,8 @@ _TASK_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # A shell that is a container's first process ends at SIGTERM only if it has a trap for it.
 _BUSYBOX_SERVER = (
     'mkdir -p /www; echo "web version $VERSION: $HOSTNAME" > /www/index.html; '
-    f"trap 'exit 0' TERM; httpd -f -p {TARGET_PORT} -h /www & wait"
+    "trap 'exit 0' TERM; sleep ${START_SECONDS:-0}; "
+    f"httpd -f -p {TARGET_PORT} -h /www & wait"
 )
 
 _APPLETS = ("sh", "httpd", "sleep", "mkdir", "echo", "cat", "ls", "env", "hostname", "wget", "true")

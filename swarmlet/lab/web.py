@@ -2,6 +2,8 @@
 
     python3 web.py ADDRESS PORT
 
+It listens only after START_SECONDS, if that variable is set.
+
 A task's program, not part of the lab: the lab copies this file into its directory.
 """
 
@@ -9,6 +11,7 @@ import http.server
 import os
 import socket
 import sys
+import time
 
 
 class Hello(http.server.BaseHTTPRequestHandler):
@@ -37,6 +40,7 @@ class Server(http.server.ThreadingHTTPServer):
 
 
 def main(address: str, port: int) -> None:
+    time.sleep(float(os.environ.get("START_SECONDS", "0")))
     with Server((address, port), Hello) as server:
         print(f"serving on {address}:{port}", flush=True)
         server.serve_forever()

@@ -15,7 +15,7 @@ from time import monotonic
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.api.taskstate import is_running
+from swarmlet.api.taskstate import is_ready
 from swarmlet.lab import example
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.loadgen import LoadGenerator
@@ -88,20 +88,23 @@ class _Story:
         await self._swarmlet(
             *("service", "create", "--name", SERVICE, "--replicas", str(REPLICAS), "--env", "VERSION=1"),
             *("--publish", f"{example.PUBLISHED_PORT}:{example.TARGET_PORT}"),
-            # Without a check, a task would get requests before its server listens.
-            *("--health-cmd", f"wget -qO- http://127.0.0.1:{example.TARGET_PORT}/"),
-            *("--health-interval", f"{2 * self._slowdown}s", "--no-resolve-image", *image_and_command),
+            *("--no-resolve-image", *image_and_command),
         )
-        self._show.time("three replicas healthy", monotonic() - began)
+        self._show.time("three replicas running", monotonic() - began)
         await self._swarmlet("service", "ps", SERVICE)
         await self._check_answers(self._names, "version 1")
 
     async def _update(self) -> None:
         rate = _EMULATED_REQUESTS_PER_SECOND if self._lab.layout.emulated else _REQUESTS_PER_SECOND
         self._show.chapter(f"Rolling update, under {rate} requests a second to every node in turn")
+        start_seconds = round(example.SLOW_START_SECONDS * self._slowdown)
+        self._show.report(f"version 2 needs {start_seconds} s to listen, and has no health check")
+        slow_start = f"START_SECONDS={start_seconds}"
         began = monotonic()
         async with LoadGenerator([URL], rate=rate, timeout=_REQUEST_TIMEOUT_SECONDS * self._slowdown) as load:
-            await self._swarmlet("service", "update", "--env-add", "VERSION=2", SERVICE)
+            await self._swarmlet(
+                "service", "update", "--env-add", "VERSION=2", "--env-add", slow_start, SERVICE
+            )
         outcome = load.outcome
         self._show.time("rolling update of 3, one at a time", monotonic() - began)
         self._show.figure("requests during the update / failed", f"{outcome.total} / {outcome.failed}")
@@ -121,7 +124,7 @@ class _Story:
         successor = await self._await_view(lambda *_: True, "a new leader")
         self._show.time("leader killed: a new one elected", monotonic() - began)
         await self._await_view(
-            lambda tasks: sum(is_running(task) and task.node_id != node_id for task in tasks) >= REPLICAS,
+            lambda tasks: sum(is_ready(task) and task.node_id != node_id for task in tasks) >= REPLICAS,
             f"{REPLICAS} tasks on the other nodes",
         )
         seconds = monotonic() - began
