@@ -7,6 +7,8 @@ states only move forward, and so does the desired one.
 RUNNING means that the task runs, has passed its health check, and has listened on its routed ports. Whether
 it is also ready for connections is a separate part of its status, which `agent.ports` keeps up to date.
 
+An unhealthy task keeps running until its desired state is FAILED: see `manager.orchestrator.unhealthy`.
+
 Some waits have no limit, because giving up could run a task twice. Each wait that lasts therefore puts its
 reason into the task's status.
 """
@@ -29,7 +31,9 @@ from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
 from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.readiness import route_timeout_seconds, routed_ports
+from swarmlet.rules.stop_settings import grace_period_ns, request_wait_ns
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
+from swarmlet.runtime.container_state import UNHEALTHY
 from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import first_of
 
@@ -42,6 +46,7 @@ OUTPUT_LINES = 20
 OUTPUT_LENGTH_MAX = 2_000
 OUTPUT_SECONDS = 5.0
 LOST_MESSAGE = "task was not found on its node after a restart"
+_KILLED_EXIT_CODE = 137
 _CONTROL = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 log = structlog.get_logger(__name__)
@@ -65,12 +70,14 @@ class TaskMachine:
         stopping: Callable[[TaskMachine], Sequence[TaskMachine]],
         running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
         has_session: asyncio.Event,
+        has_older_leader: asyncio.Event,
         hostname: str,
     ) -> None:
         """`make_controller` is passed the callback for progress; `changed` is called after every new status.
 
         `stopping` returns the tasks of the same slot on this node that must end before this one starts.
         `running` starts the task, and is left when the task has ended or is to stop.
+        `has_older_leader` is set while the last known leader does not evict unhealthy tasks.
         """
         self.task = task
         self.status = pb.TaskStatus()
@@ -81,6 +88,7 @@ class TaskMachine:
             self.desired = max(self.desired, pb.TASK_STATE_SHUTDOWN)
         self._has_client = asyncio.Event()
         self._has_run = False
+        self._was_killed = False
         self._output = ""
         self._last_return = Timestamp()
         self._wait_reason: Callable[[], str] = str
@@ -92,6 +100,7 @@ class TaskMachine:
         self._stopping = stopping
         self._running = running
         self._has_session = has_session
+        self._has_older_leader = has_older_leader
         self._hostname = hostname
         self._desired_changed = asyncio.Event()
         self._status_changed = asyncio.Event()
@@ -235,7 +244,27 @@ class TaskMachine:
 
     async def _serve(self) -> None:
         self._enter(pb.TASK_STATE_RUNNING, "started", await self._expose())
-        await self.controller.wait()
+        first, *_ = await first_of(self.controller.wait(), self._watch_health())
+        first.result()
+
+    async def _watch_health(self) -> None:
+        """Keeps the task's health in its status, until cancelled. Raises TaskFailed."""
+        while True:
+            if not self.status.health_error:
+                self._report_health(await self.controller.until_unhealthy())
+            first, *_ = await first_of(self.controller.until_recovered(), self._evict_locally())
+            first.result()
+            self._report_health("")
+
+    async def _evict_locally(self) -> None:
+        """Stops an unhealthy task if the leader will not. Never returns.
+
+        Without any leader, a replica keeps running: nothing could replace it, and it may recover.
+        """
+        if not self.task.one_off and not self.task.HasField("job_iteration"):
+            await self._has_older_leader.wait()
+        self.desire(pb.TASK_STATE_FAILED)
+        await asyncio.Future()
 
     async def _opens_ports(self) -> bool:
         """Waits for the task's routed ports; False if it completes first. Raises TaskFailed."""
@@ -288,9 +317,26 @@ class TaskMachine:
             await self._desired_changed.wait()
 
     async def _shut_down(self) -> None:
+        await self._wait_for_requests()
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         await self._stop()
+        exit_code = (self.controller.container_status() or pb.ContainerStatus()).exit_code
+        is_overdue = 0 < grace_period_ns(self.task) / 1e9 <= round(loop.time() - began, 2)
+        self._was_killed = is_overdue and exit_code == _KILLED_EXIT_CODE
+        if self.desired == pb.TASK_STATE_FAILED:
+            await self._fail(TaskFailed(self.status.health_error or UNHEALTHY, exit_code))
+            return
         await self._keep_output()
         self._enter(pb.TASK_STATE_SHUTDOWN, "shutdown")
+
+    async def _wait_for_requests(self) -> None:
+        if self.status.state != pb.TASK_STATE_RUNNING:
+            return
+        namespace, addresses = self.controller.network_namespace(), self.controller.endpoint_addresses()
+        with self._explaining(lambda: "waits for its open requests to finish"), suppress(TimeoutError):
+            async with asyncio.timeout(request_wait_ns(self.task) / 1e9):
+                await self._network.wait_for_requests(self.task, namespace, addresses)
 
     async def _stop(self) -> None:
         try:
@@ -342,6 +388,12 @@ class TaskMachine:
             status = deepcopy(self.status)
             status.wait_reason = reason
             self._publish(status)
+
+    def _report_health(self, error: str) -> None:
+        log.info("a task's health has changed", task=self.task.id, is_healthy=not error)
+        status = deepcopy(self.status)
+        status.health_error = error
+        self._publish(status)
 
     async def _keep_output(self) -> None:
         """Reads the last lines of a pre_start step for its final status, as far as its log driver allows."""
@@ -406,6 +458,9 @@ class TaskMachine:
     def _next_status(self, state: TaskState.ValueType, message: str) -> pb.TaskStatus:
         status = pb.TaskStatus(state=state, message=message, output=self._output)
         status.timestamp.FromDatetime(self._now())
+        status.killed_after_grace = self._was_killed
+        if state == pb.TASK_STATE_RUNNING:
+            status.health_error = self.status.health_error
         if self.status.HasField("checked_after"):
             status.checked_after.CopyFrom(self.status.checked_after)
         container = self.controller.container_status()

@@ -56,6 +56,8 @@ class Worker:
         self._task_added = asyncio.Event()
         self.has_had_session = asyncio.Event()
         """Set by the agent. No task is started before."""
+        self.has_older_leader = asyncio.Event()
+        """Set by the agent: see `SessionInfo.evicts_unhealthy`."""
         self.returned_at = Timestamp()
         """Set by the agent when a session begins: see `NodeStatus.returned_at`."""
         self._checked_after = Timestamp()
@@ -229,6 +231,7 @@ class Worker:
             stopping=self._stopping,
             running=self.routers.running,
             has_session=self.has_had_session,
+            has_older_leader=self.has_older_leader,
             hostname=self._description.hostname,
         )
         was_started = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING

@@ -68,10 +68,11 @@ def has_request(connection: ServerConnection, silent_seconds: float = 0.0) -> bo
 
 
 def _other_replicas(table: EndpointTable, task: pb.Task) -> list[pb.TaskEndpoint]:
-    """Returns the other endpoints of the task's service; none if the task itself is no endpoint."""
+    """Returns the other endpoints of the task's service; none if the task itself is not draining."""
     services = (service for service in table.services if service.service_id == task.service_id)
     endpoints = {endpoint.task_id: endpoint for service in services for endpoint in service.endpoints}
-    return [] if endpoints.pop(task.id, None) is None else list(endpoints.values())
+    own = endpoints.pop(task.id, pb.TaskEndpoint())
+    return list(endpoints.values()) if own.state == pb.ENDPOINT_STATE_DRAINING else []
 
 
 def _is_serving(replicas: Collection[pb.TaskEndpoint]) -> bool:

@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.util.quantities import format_duration
 
+REQUEST_WAIT_NS_MAX = 30 * 10**9
 _SIGNAL = re.compile(
     r"0*[1-9][0-9]*|(SIG)?(ABRT|ALRM|BUS|CHLD|CLD|CONT|FPE|HUP|ILL|INT|IO|IOT|KILL|PIPE|POLL|PROF|PWR|QUIT|SEGV"
     r"|STKFLT|STOP|SYS|TERM|TRAP|TSTP|TTIN|TTOU|URG|USR1|USR2|VTALRM|WINCH|XCPU|XFSZ"
@@ -27,6 +28,11 @@ def is_signal(text: str) -> bool:
 
 def grace_period_ns(task: pb.Task) -> int:
     return max(_period_ns(task.spec.container_spec), task.stop_grace_period_ns)
+
+
+def request_wait_ns(task: pb.Task) -> int:
+    """Returns how long open requests may delay the stop signal. The whole grace period follows it."""
+    return min(grace_period_ns(task), REQUEST_WAIT_NS_MAX)
 
 
 def stop_signal(task: pb.Task) -> str:

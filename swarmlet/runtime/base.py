@@ -138,11 +138,16 @@ class TaskController(Protocol):
         """
 
     async def wait(self) -> None:
-        """Returns when the task has ended with exit code 0; raises TaskFailed otherwise.
+        """Returns when the task has ended with exit code 0; raises TaskFailed otherwise."""
 
-        Also raises TaskFailed when a running task turns unhealthy, after having
-        stopped it.
+    async def until_unhealthy(self) -> str:
+        """Waits until the running task fails its health check, and returns the error. The task keeps running.
+
+        May be called beside `wait`. Raises TaskFailed.
         """
+
+    async def until_recovered(self) -> None:
+        """Waits until an unhealthy task passes its health check again. Raises TaskFailed."""
 
     async def shutdown(self) -> None:
         """Sends the stop signal, waits for the stop grace period, kills; returns when it has ended."""
@@ -157,7 +162,7 @@ class TaskController(Protocol):
         """Removes every trace from the node, ending the task first if need be."""
 
     async def is_alive(self) -> bool:
-        """Asks the runtime now; False if the task has ended or is unhealthy. Raises TaskFailed.
+        """Asks the runtime now; False if the task has ended. Raises TaskFailed.
 
         May be called beside any other method. A task that has not started yet is alive.
         """

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 
-import structlog
-
 from swarmlet.api import pb
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.runtime.base import TaskFailed, TaskResources
@@ -17,13 +15,16 @@ from swarmlet.util.task_set import first_of
 
 HOST_SHUTDOWN = "stopped when its node was shut down"
 OUT_OF_MEMORY = "killed because it ran out of memory"
+UNHEALTHY = "task: unhealthy"
 _HEALTH_OUTPUT_LENGTH_MAX = 500
+_SLOW_START = (
+    "(the check has never passed: if the program needs longer to start, "
+    "raise --health-start-period, or healthcheck.start_period)"
+)
 _INHERITED_CHECK = (
     "(the health check is the image's: if it does not suit this service, "
     "turn it off with healthcheck: {disable: true}, or --no-healthcheck)"
 )
-
-_log = structlog.get_logger(__name__)
 
 
 @dataclass(kw_only=True)
@@ -34,13 +35,12 @@ class ContainerState:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     health: str = ""
     """"starting", "healthy" or "unhealthy"; empty without a health check."""
-    health_known: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set once it is healthy or unhealthy."""
+    healthy: asyncio.Event = field(default_factory=asyncio.Event)
     unhealthy: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def is_alive(self) -> bool:
-        return not self.ended.is_set() and not self.unhealthy.is_set()
+        return not self.ended.is_set()
 
     def end(self, exit_code: int) -> None:
         if self.exit_code is None:
@@ -51,9 +51,11 @@ class ContainerState:
         if health not in ("starting", "healthy", "unhealthy"):
             return
         self.health = health
-        if health != "starting":
-            self.health_known.set()
-        if health == "unhealthy":
+        if health == "healthy":
+            self.unhealthy.clear()
+            self.healthy.set()
+        elif health == "unhealthy":
+            self.healthy.clear()
             self.unhealthy.set()
 
 
@@ -67,6 +69,15 @@ class Controller:
         """Set once the task was started, or its start has failed."""
         self._stopping = asyncio.Event()
         self._wait_reasons: list[str] = []
+        self._was_running = task.status.state == pb.TASK_STATE_RUNNING
+        """Whether an earlier daemon has seen the task become healthy."""
+
+    async def until_unhealthy(self) -> str:
+        await (await self._state()).unhealthy.wait()
+        return await self._health_error()
+
+    async def until_recovered(self) -> None:
+        await (await self._state()).healthy.wait()
 
     def wait_reason(self) -> str:
         return self._wait_reasons[-1] if self._wait_reasons else ""
@@ -88,6 +99,10 @@ class Controller:
     async def shutdown(self) -> None:
         raise NotImplementedError
 
+    async def _state(self) -> ContainerState:
+        """Returns the state of the task's container or program. Raises TaskFailed if there is none."""
+        raise NotImplementedError
+
     async def _raise_for_end(self) -> None:
         """Raises TaskFailed, with the cause if it is known, unless the task has exited with 0 by itself."""
         raise NotImplementedError
@@ -97,30 +112,30 @@ class Controller:
         raise NotImplementedError
 
     async def _until_healthy(self, life: ContainerState) -> None:
+        if self._was_running:
+            return
         with self._waiting_for("its health check to pass"):
-            await first_of(life.health_known.wait(), life.ended.wait(), self._stopping.wait())
+            events = (life.healthy, life.unhealthy, life.ended, self._stopping)
+            await first_of(*(event.wait() for event in events))
         if life.ended.is_set():
             await self._raise_for_end()
         elif self._stopping.is_set():
             raise TaskFailed("task: stopped before it was healthy")
         elif life.unhealthy.is_set():
-            await self._fail_unhealthy(life)
+            error = await self._health_error(_SLOW_START)
+            await self.shutdown()
+            raise TaskFailed(error, life.exit_code)
 
     async def _until_ended(self, life: ContainerState) -> None:
-        await first_of(life.ended.wait(), life.unhealthy.wait())
-        if not life.ended.is_set():
-            await self._fail_unhealthy(life)
+        await life.ended.wait()
         await self._raise_for_end()
 
-    async def _fail_unhealthy(self, life: ContainerState) -> None:
-        _log.warning(
-            "task is unhealthy and is stopped", service=self._task.service_name, task_id=self._task.id
-        )
+    async def _health_error(self, advice: str = "") -> str:
+        """Returns the error of an unhealthy task, with the output of its last failed check."""
         output = _one_line(await self._health_output())
-        await self.shutdown()
         is_inherited = not self._task.spec.container_spec.healthcheck.test
-        reason = f"{output} {_INHERITED_CHECK}".lstrip() if is_inherited else output
-        raise TaskFailed(f"task: unhealthy: {reason}" if reason else "task: unhealthy", life.exit_code)
+        reason = " ".join(filter(None, (output, advice, _INHERITED_CHECK if is_inherited else "")))
+        return f"{UNHEALTHY}: {reason}" if reason else UNHEALTHY
 
 
 def exit_message(exit_code: int, cause: str = "") -> str:

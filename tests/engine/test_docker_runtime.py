@@ -286,17 +286,19 @@ async def test_start_returns_once_the_container_is_healthy(daemon: Daemon) -> No
     assert status_of(controller).pid > 0
 
 
-async def test_container_that_turns_unhealthy_is_stopped_and_fails(daemon: Daemon) -> None:
+async def test_container_that_turns_unhealthy_keeps_running_is_adopted_and_recovers(daemon: Daemon) -> None:
     check = pb.HealthConfig(test=["CMD-SHELL", "[ ! -e /tmp/bad ]"], interval_ns=50_000_000, retries=1)
-    task = make_task(
-        "sh", "-c", "sleep 1; touch /tmp/bad; sleep 600", healthcheck=check, stop_signal="SIGKILL"
-    )
+    task = make_task("sleep", "600", healthcheck=check, stop_signal="SIGKILL")
     controller = await started(daemon(), task)
 
-    with pytest.raises(TaskFailed, match="task: unhealthy"):
-        await controller.wait()
+    await controller.execute_detached(pb.ExecSpec(command=["touch", "/tmp/bad"]))
+    assert await controller.until_unhealthy() == "task: unhealthy"
+    task.status.state = pb.TASK_STATE_RUNNING
+    adopted = await started(daemon(), task)
+    await adopted.execute_detached(pb.ExecSpec(command=["busybox", "rm", "/tmp/bad"]))
+    await adopted.until_recovered()
 
-    assert status_of(controller).exit_code == 137
+    assert status_of(adopted).pid > 0
 
 
 async def test_secrets_are_files_in_memory_and_not_in_the_engine(

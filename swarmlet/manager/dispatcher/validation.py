@@ -89,10 +89,8 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
         if task is None or status.state not in _TASK_STATES:
             continue
         status.message = status.message[:TEXT_LENGTH_MAX]
-        error = redact_error(
-            status.err[:TEXT_LENGTH_MAX], task.spec.container_spec, names=[task.service_name]
-        )
-        status.err = error[:TEXT_LENGTH_MAX]
+        status.err = _redacted(status.err, task)
+        status.health_error = _redacted(status.health_error, task)
         status.wait_reason = status.wait_reason[:TEXT_LENGTH_MAX]
         _bound_readiness(status)
         status.output = status.output[-TEXT_LENGTH_MAX:]
@@ -108,6 +106,11 @@ def _bound_readiness(status: pb.TaskStatus) -> None:
     # Other nodes are told to check these ports.
     for ports in filter(None, (observed.listening, observed.called, observed.abandoned)):
         ports[:] = [port for port in ports[:PORTS_MAX] if 0 < port < 1 << 16]
+
+
+def _redacted(error: str, task: pb.Task) -> str:
+    redacted = redact_error(error[:TEXT_LENGTH_MAX], task.spec.container_spec, names=[task.service_name])
+    return redacted[:TEXT_LENGTH_MAX]
 
 
 def _check_size(what: str, message: Message, bytes_max: int) -> None:

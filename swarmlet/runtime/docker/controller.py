@@ -47,6 +47,7 @@ from swarmlet.runtime.docker.config import (
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.errors import cause_first, without_passwords
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
+from swarmlet.runtime.docker.health import with_health_check
 from swarmlet.runtime.docker.host_ports import naming_programs
 from swarmlet.runtime.docker.images.pulls import lacks_image
 from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on_networks
@@ -319,6 +320,9 @@ class DockerController(Controller):
         with _engine_errors(TaskFailed):
             await docker_exits.raise_for_end(self._runtime.engine, container)
 
+    async def _state(self) -> Container:
+        return await self._known()
+
     async def _health_output(self) -> str:
         return await docker_exits.health_output(self._runtime.engine, await self._known())
 
@@ -378,6 +382,7 @@ class DockerController(Controller):
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
+        config = await with_health_check(self._runtime.engine, config, self._task)
         try:
             made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
         except EngineUnavailable:

@@ -13,6 +13,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.container_state import ContainerState
+from swarmlet.runtime.early_checks import with_early_checks
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,7 @@ class HealthCheck:
             raise TaskRejected(f"unknown type {kind!r} of health check: use CMD, CMD-SHELL or NONE")
         if not words:
             raise TaskRejected(f"health check {kind} has no command")
+        config = with_early_checks(config, pb.HealthConfig())
         given: dict[str, Any] = {
             "interval_seconds": config.interval_ns / 1e9,
             "timeout_seconds": config.timeout_ns / 1e9,
@@ -54,7 +56,7 @@ class HealthCheck:
 async def monitor_health(
     check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: ContainerState
 ) -> None:
-    """Probes the task until it is unhealthy; it is not probed again, because it will be stopped.
+    """Probes the task until cancelled. An unhealthy task may recover.
 
     `probe` is given the timeout in seconds and returns whether the task answered well in time. Failures
     within the start period do not count until the first success.
@@ -66,7 +68,7 @@ async def monitor_health(
         return life.health == "starting" and loop.time() - started < check.start_period_seconds
 
     failing_streak = 0
-    while life.health != "unhealthy":
+    while True:
         pause_seconds = check.interval_seconds
         await asyncio.sleep(
             min(check.start_interval_seconds, pause_seconds) if is_in_start_period() else pause_seconds

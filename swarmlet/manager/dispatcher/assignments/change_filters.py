@@ -38,7 +38,7 @@ def endpoint_facts(node: pb.Node) -> object:
 def agent_facts(task: pb.Task) -> object:
     """What a task's agent must be told if it changes: most other facts come from that agent."""
     state = task.status.state
-    desired = task.desired_state, task.may_return, task.expected_ports
+    desired = task.desired_state, task.may_return, task.evicted, task.expected_ports
     return task.node_id, desired, state < pb.TASK_STATE_ASSIGNED, taskstate.is_terminal(state)
 
 

@@ -147,7 +147,7 @@ def _absence_of(view: Tables, task: pb.Task, node: pb.Node, *, is_reachable: boo
     if not is_down and not task.may_return:
         return pb.ABSENCE_NONE
     has_served = is_reachable and task.status.state == pb.TASK_STATE_RUNNING and not task.one_off
-    is_wanted = taskstate.is_desired_up(task) or task.may_return
+    is_wanted = (taskstate.is_desired_up(task) or task.may_return) and not task.evicted
     # A node that has lost its engine answers probes too, but its containers have probably ended.
     may_run = not is_down or is_silent(node)
     if has_served and is_wanted and may_run and _has_current_data(view, task):
@@ -203,7 +203,7 @@ def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueTyp
     # Packets reach a one-off task, but no balancer and no name leads to it.
     if task.status.state != pb.TASK_STATE_RUNNING or task.one_off:
         return pb.ENDPOINT_STATE_STARTING
-    is_active = is_reachable and taskstate.is_running(task)
+    is_active = is_reachable and taskstate.is_running(task) and not task.evicted
     return pb.ENDPOINT_STATE_ACTIVE if is_active else pb.ENDPOINT_STATE_DRAINING
 
 
@@ -229,6 +229,7 @@ def endpoint_facts(task: pb.Task) -> object:
         task.desired_state if is_serving else taskstate.is_desired_up(task),
         is_serving,
         task.may_return,
+        task.evicted,
         _has_begun(task),
         _readiness_of(task),
         [a.SerializeToString() for a in task.status.endpoint_addresses],

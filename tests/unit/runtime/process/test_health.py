@@ -9,6 +9,7 @@ from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.process.health import HealthCheck, monitor_health
+from swarmlet.util.task_set import first_of
 
 FAST = HealthCheck(command=("probe",), interval_seconds=0.001, retries=3)
 
@@ -26,10 +27,10 @@ def answers(*results: bool) -> tuple[list[float], Callable[[float], Awaitable[bo
     return timeouts, probe
 
 
-def test_dockers_defaults_are_filled_in() -> None:
+def test_dockers_defaults_are_filled_in_with_early_checks() -> None:
     check = HealthCheck.from_spec(pb.HealthConfig(test=["CMD", "true"]))
 
-    assert check == HealthCheck(("true",), 30.0, 30.0, 0.0, 5.0, 3)
+    assert check == HealthCheck(("true",), 30.0, 30.0, 30.0, 2.0, 3)
 
 
 def test_shell_form_runs_in_a_shell() -> None:
@@ -56,7 +57,7 @@ async def test_first_success_makes_healthy() -> None:
     life = ContainerState(health="starting")
     running = asyncio.create_task(monitor_health(FAST, probe, life))
 
-    await life.health_known.wait()
+    await life.healthy.wait()
 
     assert life.health == "healthy"
 
@@ -68,11 +69,11 @@ async def test_as_many_failures_in_a_row_as_retries_make_unhealthy() -> None:
     timeouts, probe = answers(True, False, False, True, False, False, False)
     life = ContainerState(health="starting")
 
-    await monitor_health(FAST, probe, life)
+    await first_of(monitor_health(FAST, probe, life), life.unhealthy.wait())
 
     assert life.health == "unhealthy"
     assert life.unhealthy.is_set()
-    assert len(timeouts) == 7
+    assert len(timeouts) >= 7
 
 
 async def test_failures_in_the_start_period_do_not_count() -> None:
@@ -83,8 +84,9 @@ async def test_failures_in_the_start_period_do_not_count() -> None:
     life = ContainerState(health="starting")
     running = asyncio.create_task(monitor_health(check, probe, life))
 
-    await life.health_known.wait()
+    await life.healthy.wait()
     assert life.health == "healthy"
 
-    await running
+    await life.unhealthy.wait()
+    running.cancel()
     assert life.health == "unhealthy"

@@ -577,7 +577,7 @@ async def test_task_that_never_becomes_healthy_fails_to_start(daemon: Daemon) ->
     assert pid_of(controller) == 0
 
 
-async def test_running_task_that_turns_unhealthy_is_stopped_and_fails(daemon: Daemon) -> None:
+async def test_running_task_that_turns_unhealthy_keeps_running_and_may_recover(daemon: Daemon) -> None:
     runtime = daemon()
     controller = await started(
         runtime, make_task("t1", "sleep", "600", healthcheck=health_check("[ ! -e bad ]", retries=2))
@@ -585,9 +585,10 @@ async def test_running_task_that_turns_unhealthy_is_stopped_and_fails(daemon: Da
 
     (runtime.directory_of("t1") / "work" / "bad").touch()
 
-    with pytest.raises(TaskFailed, match="task: unhealthy"):
-        await controller.wait()
-    assert pid_of(controller) == 0
+    assert await controller.until_unhealthy() == "task: unhealthy"
+    (runtime.directory_of("t1") / "work" / "bad").unlink()
+    await controller.until_recovered()
+    assert pid_of(controller) > 0
 
 
 async def test_task_that_is_told_twice_to_stop_gets_one_grace_period(daemon: Daemon) -> None:
@@ -684,5 +685,5 @@ async def test_unhealthy_task_says_what_its_check_has_written(daemon: Daemon) ->
     script = "head -c 200000 /dev/zero; echo no route >&2; exit 1"
     check = pb.HealthConfig(test=["CMD-SHELL", script], interval_ns=10**7, retries=1)
 
-    with pytest.raises(TaskFailed, match=r"^task: unhealthy: no route$"):
+    with pytest.raises(TaskFailed, match=r"^task: unhealthy: no route \(.* raise --health-start-period"):
         await started(daemon(), make_task("t1", "sleep", "612", healthcheck=check))

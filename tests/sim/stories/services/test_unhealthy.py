@@ -1,0 +1,168 @@
+"""Running tasks that fail their health checks. The world checks that each is drained before it stops."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from unittest import mock
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_ready
+from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from tests.sim.harness.story import story
+from tests.sim.stories.services.test_stopping import CREATE, UPDATE, succeeds, swarm
+from tests.simulated import Behaviour
+
+ERROR = "task: unhealthy: no database"
+NEVER_HEALTHY = Behaviour(start_seconds=15, fail_start=ERROR)
+
+
+@asynccontextmanager
+async def replicas(name, directory, *, flags="--replicas 3 --publish 8080:80", **options):
+    async with swarm(name, directory, stop_seconds=2.0, **options) as operator:
+        await succeeds(operator, f"{CREATE} {flags} ok:1")
+        yield operator
+
+
+def set_health(operator, tasks, error):
+    for task in tasks:
+        operator.world.hosts[task.node_id].engine.set_health(task.id, error)
+
+
+def start_as(operator, behaviour):
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda _: behaviour
+
+
+def alive(operator, tasks):
+    return [task for task in tasks if task.id in operator.world.hosts[task.node_id].engine.running_task_ids()]
+
+
+def outcome(operator, task):
+    status = operator._view.tasks.get(task.id).status
+    return status.state, status.err
+
+
+@story(replicas, managers=3)
+async def test_two_replicas_outlast_their_database_a_new_leader_and_restarted_daemons(operator):
+    world, tasks = operator.world, operator.running()
+    start_as(operator, NEVER_HEALTHY)
+    for task in tasks:
+        set_health(operator, [task], ERROR)
+        await asyncio.sleep(2)
+
+    for name in world.hosts:
+        await asyncio.sleep(40)
+        world.crash(name)
+        world.start(name)
+    await asyncio.sleep(10)
+
+    assert alive(operator, tasks) == tasks[1:]
+    assert not any(map(is_ready, operator.running()))
+
+    start_as(operator, Behaviour())
+    set_health(operator, tasks[1:], "")
+
+    assert await world.until(lambda: sum(map(is_ready, operator.running())) == 3, 60)
+    assert alive(operator, tasks) == tasks[1:]
+
+
+@story(
+    replicas,
+    {"flags": "--replicas 3 --publish 8080:80"},
+    {"flags": "--replicas 3"},
+    {"flags": "--replicas 1"},
+)
+async def test_replicas_that_hang_together_are_all_replaced_one_at_a_time(operator):
+    tasks = operator.running()
+    start_as(operator, Behaviour(start_seconds=10))
+    operator.count_from_now()
+
+    set_health(operator, tasks, ERROR)
+    await asyncio.sleep(70)
+
+    assert {outcome(operator, task) for task in tasks} == {(pb.TASK_STATE_FAILED, ERROR)}
+    assert (operator.fewest, len(operator.running())) == (len(tasks) - 1, len(tasks))
+
+
+@story(replicas)
+async def test_a_slot_that_never_starts_delays_the_others_only_for_a_while(operator):
+    tasks = operator.running()
+    start_as(operator, NEVER_HEALTHY)
+
+    set_health(operator, tasks[:2], ERROR)
+
+    await asyncio.sleep(100)
+    assert len(alive(operator, tasks)) == 2
+    await asyncio.sleep(40)
+    assert alive(operator, tasks) == tasks[2:]
+
+
+@story(replicas, flags="--replicas 2 --restart-condition none")
+async def test_the_restart_policy_decides_whether_a_task_follows(operator):
+    set_health(operator, operator.running(), ERROR)
+    await asyncio.sleep(30)
+
+    assert [task.status.state for task in operator._view.tasks] == [pb.TASK_STATE_FAILED] * 2
+
+
+@story(replicas)
+async def test_a_new_task_that_turns_unhealthy_pauses_its_update(operator):
+    old = operator.running()
+    start_as(operator, Behaviour(start_seconds=20))
+    await succeeds(operator, f"{UPDATE} --detach --update-monitor 30s --image ok:2 db")
+    assert await operator.world.until(lambda: len(alive(operator, old)) == 1, 60)
+
+    set_health(operator, [task for task in operator.running() if "ok:2" in str(task.spec)], ERROR)
+    await asyncio.sleep(60)
+
+    assert operator._view.services.by_name("db").update_status.state == pb.UPDATE_STATE_PAUSED
+    assert len(alive(operator, old)) == 1
+
+
+@story(replicas, managers=1)
+async def test_without_a_leader_the_task_runs_until_one_can_replace_it(operator):
+    (manager,), (task, *_) = operator.world.manager_names, operator.running()
+    operator.world.crash(manager)
+
+    set_health(operator, [task], ERROR)
+    await asyncio.sleep(60)
+    assert alive(operator, [task])
+
+    operator.world.start(manager)
+    assert await operator.world.until(lambda: outcome(operator, task) == (pb.TASK_STATE_FAILED, ERROR), 60)
+
+
+@story(replicas, managers=1, flags="--replicas 3")
+async def test_under_an_older_leader_the_agents_stop_their_tasks(operator):
+    (manager,), tasks = operator.world.manager_names, operator.running()
+    start_as(operator, NEVER_HEALTHY)
+    session_info = Dispatcher.session_info
+
+    def older_session_info(*arguments):
+        info = session_info(*arguments)
+        info.ClearField("evicts_unhealthy")
+        return info
+
+    operator.world.crash(manager)
+    set_health(operator, tasks, ERROR)
+    with mock.patch.object(Dispatcher, "session_info", older_session_info):
+        operator.world.start(manager)
+        await asyncio.sleep(20)
+
+    assert {outcome(operator, task) for task in tasks} == {(pb.TASK_STATE_FAILED, ERROR)}
+
+
+@story(replicas)
+async def test_a_task_that_a_partition_has_made_unhealthy_does_not_displace_its_stand_in(operator):
+    world, (task, *_) = operator.world, operator.running()
+    others = [name for name in world.hosts if name != task.node_id]
+    world.cut_off(task.node_id, others)
+    set_health(operator, [task], ERROR)
+    await asyncio.sleep(20)
+    (stand_in,) = [other for other in operator.running() if other.slot == task.slot]
+
+    world.reconnect(task.node_id, others)
+    await asyncio.sleep(30)
+
+    assert alive(operator, [task, stand_in]) == [stand_in]
