@@ -8,6 +8,8 @@ UPDATING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_ROLL
 """An update or a rollback is under way, or waits behind its canaries."""
 PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 """An update or a rollback has failed, and waits for a user."""
+UNFINISHED = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_PAUSED)
+"""An update has started, and has neither completed nor been rolled back."""
 ROLLED_BACK = (
     pb.UPDATE_STATE_ROLLBACK_STARTED,
     pb.UPDATE_STATE_ROLLBACK_PAUSED,
@@ -25,6 +27,16 @@ def is_rolling_back(service: pb.Service) -> bool:
     Its previous spec is the one that it leads away from, so a repeated command would bring that back.
     """
     return service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
+
+
+def still_paused_warning(service: pb.Service) -> str:
+    """Tells a user whose change is no release that the service's update or rollback stays paused."""
+    name = service.spec.name
+    kind = "rollback" if service.update_status.state in ROLLED_BACK else "update"
+    return (
+        f"the {kind} of service {name} stays paused, so this change replaces no running task. "
+        f'"swarmlet service update {name}" resumes it'
+    )
 
 
 def cannot_roll_back(status: pb.UpdateStatus) -> bool:

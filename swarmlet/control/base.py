@@ -22,6 +22,7 @@ from swarmlet.control.interface import ControlInterface
 from swarmlet.control.leader_only import not_leader
 from swarmlet.raft.consensus import Consensus
 from swarmlet.rules.losses import describe_loss
+from swarmlet.rules.updates import stored_templates
 from swarmlet.store.certificates import hide_keys
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, T, Tables, unwrap
@@ -125,9 +126,8 @@ class ControlBase(ControlInterface):
         """Hides secrets and adds computed fields in an outgoing copy. Never pass the stored object."""
         match value:
             case pb.Service():
-                _hide_pull_auth(value.spec.task_template)
-                _hide_pull_auth(value.previous_spec.task_template)
-                _hide_pull_auth(value.gate.stable.spec)
+                for template in stored_templates(value):
+                    _hide_pull_auth(template)
             case pb.Task():
                 _hide_pull_auth(value.spec)
             case pb.Cluster():

@@ -22,6 +22,7 @@ from swarmlet.api.taskstate import is_terminal
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.constraints import parse_constraints
 from swarmlet.rules.slot_tasks import age_order
+from swarmlet.rules.updates import stored_templates
 from swarmlet.rules.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
@@ -47,8 +48,9 @@ def recovery_transaction(
             f"service {service.spec.name}: {change}"
             for change in _rewrite(changed.spec.task_template.placement.constraints, recovery)
         )
-        for other in (changed.previous_spec.task_template, changed.gate.stable.spec):
+        for other in stored_templates(changed)[1:]:
             _rewrite(other.placement.constraints, recovery)
+        _rewrite(changed.last_good.verified_placement.constraints, recovery)
         if schedule_of(service.spec.mode) is not None:
             # A run that the backup has interrupted is not repeated.
             changed.job_status.ClearField("last_execution")

@@ -16,17 +16,17 @@ held at its canaries, and does not include replicas that had no node before the 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.jobs import schedule_of
-from swarmlet.api.modes import is_global, is_job
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired, is_running, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.convergence.global_nodes import exclusion_reason, why_none
+from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.budget import describe_wait
@@ -39,6 +39,7 @@ from swarmlet.rules.slot_tasks import (
     age_order,
     grace_of,
     group_slots,
+    has_failed,
     has_timed_out,
     slot_of,
 )
@@ -51,105 +52,16 @@ from swarmlet.rules.task_errors import (
     together,
 )
 from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
-from swarmlet.util.plurals import plural
 
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""
-REQUEUE_SECONDS = 1.0
 SLOW_SECONDS = 10.0
+CRASH_LOOP_SECONDS = 30.0
+"""After a crash within this time, the slot's next task must run for longer than the crashed one did."""
 
 ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 Nodes = Callable[[], Mapping[str, pb.Node]]
-
-
-class NotConverged(FailedPrecondition):
-    """A service has not reached the requested state. The text names its tasks, with the cause first."""
-
-
-class GaveUp(NotConverged):
-    """A service has made no progress for as long as the user is willing to wait."""
-
-    def __init__(self, name: str, reasons: Mapping[str, Sequence[str]], after: WaitTimeout, *, is_new: bool):
-        self.name, self.reasons, self.after, self.is_new = name, reasons, after, is_new
-        super().__init__(failure_message([self], f"service ps {name}"))
-
-
-@dataclass
-class Slot:
-    """A replica, or a node of a global service, with the state of its current task."""
-
-    name: str
-    """"web.1", or "web on node1"."""
-    task: pb.Task
-    phase: Phase
-    hostname: str = ""
-    """Where a global service's task is."""
-    is_up: bool = False
-    """Whether the task has completed, or runs, is healthy and has not failed before."""
-    is_settled: bool = False
-    trouble: str = ""
-    """Why the task does not run, unless it is only about to start."""
-    running_seconds: float = 0
-    """How long the task has been running; 0 when it does not run."""
-    left_seconds: float = 0
-    """How long a running task must keep running to count as stable."""
-    slow_step: str = ""
-    """Its state and what it waits for, if there is no progress, but no error either."""
-
-    @property
-    def is_done(self) -> bool:
-        return self.phase is Phase.DONE
-
-
-@dataclass
-class ConvergenceStatus:
-    """How far a service has converged."""
-
-    service: pb.Service
-    slots: Mapping[Key, Slot]
-    total: int
-    is_over: bool = False
-    note: str = ""
-    """Why there is nothing to wait for."""
-    stopping: Sequence[pb.Task] = ()
-    """Of a service with 0 replicas: the tasks that have not ended yet."""
-    has_stopped_tasks: bool = False
-    """Whether there have been such tasks."""
-    unpublished: str = ""
-    """Which published ports do not answer yet, although all tasks run."""
-    unplaced: str = ""
-    """The slots that had no node before the command and have none now, with the reason."""
-    gate: str = ""
-    """What holds the update back: a pre_start step at work, or what the user has to decide."""
-    is_before_start: bool = False
-    """Whether no task may get the new revision yet."""
-    troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """Reasons, with the names of the tasks that they affect."""
-    requeue_after_seconds: float = REQUEUE_SECONDS
-    """The time after which the result may change without an event."""
-
-    @property
-    def is_global(self) -> bool:
-        return is_global(self.service.spec.mode)
-
-    @property
-    def up(self) -> int:
-        return sum(slot.is_up for slot in self.slots.values())
-
-    @property
-    def all_up(self) -> bool:
-        return not self.is_before_start and self.up == self.total == len(self.slots)
-
-    @property
-    def running_seconds(self) -> float:
-        """How long all tasks have been running: the time of the youngest."""
-        return min((slot.running_seconds for slot in self.slots.values() if not slot.is_done), default=0)
-
-    @property
-    def left_seconds(self) -> float:
-        """How long all tasks must keep running to count as stable."""
-        return max((slot.left_seconds for slot in self.slots.values()), default=0)
 
 
 @dataclass
@@ -159,6 +71,13 @@ class _SlotHistory:
     best: float = -1
     best_since: float = 0
     troubled_since: float | None = None
+    first_failure_at: float | None = None
+    """Unlike `troubled_since`, this is not reset by a task that runs well for a while."""
+    steady_task_id: str = ""
+    """The last task that was seen running beyond the monitor time."""
+    steady_seconds: float = 0
+    crashed_after_seconds: float = 0
+    """How long such a task had run when it crashed."""
     forgiven: set[str] = field(default_factory=set)
     """Tasks that failed before one ran well."""
 
@@ -169,7 +88,8 @@ class Convergence:
     `change` is the service as the command left it: older states that managers still report do not
     count, nor does a rollback that comes later. `nodes` returns the nodes, when the service's tasks
     depend on them. With `must_complete` the service has converged only when its tasks have ended,
-    even if it is not a job.
+    even if it is not a job. A command that `accepts_pause`, such as `scale`, does not fail because of an
+    update that was paused before it.
     """
 
     def __init__(
@@ -180,6 +100,7 @@ class Convergence:
         *,
         is_changed: bool = True,
         must_complete: bool = False,
+        accepts_pause: bool = False,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.service_id = change.id
@@ -188,6 +109,7 @@ class Convergence:
         self._nodes = nodes
         self._is_changed = is_changed
         self._must_complete = must_complete
+        self._accepts_pause = accepts_pause
         self._wall_clock = wall_clock
         self._service: pb.Service | None = None
         self._tasks: dict[str, pb.Task] = {}
@@ -220,6 +142,13 @@ class Convergence:
     def name(self) -> str:
         return (self._service or self._change).spec.name or self.service_id
 
+    def failed_task(self) -> pb.Task | None:
+        """Returns the newest task of the change that has failed, and whose log may show why."""
+        first_version = self._change.update_status.first_spec_version or self._change.spec_version.index
+        tasks = (task for task in self._tasks.values() if task.spec_version.index >= first_version)
+        failed = (task for task in tasks if has_failed(task) and task.status.state != pb.TASK_STATE_REJECTED)
+        return max(failed, key=lambda task: (not task.status.interrupted, age_order(task)), default=None)
+
     def take(self, event: pb.WatchEvent) -> None:
         """Applies an event; ignores those of other services. Raises NotConverged if it was removed."""
         is_gone = event.kind == pb.CHANGE_KIND_DELETE
@@ -249,7 +178,7 @@ class Convergence:
         assert service is not None
         if self._known_since is None:
             self._known_since = self._progress_at = now_seconds
-        is_stopped = self._is_stopped_at_gate(service)
+        is_stopped = self._waits_for_user(service)
         if not is_stopped:
             self._check_rollout(service)
         if is_unseen(service) or (service.gate.stage == pb.ROLLOUT_STAGE_PRE_START and not is_stopped):
@@ -278,12 +207,12 @@ class Convergence:
         """Whether its tasks are healthy, or complete if it is a job, and not those of a rollback."""
         return not self.has_failed and (status.is_over or (status.all_up and not status.stopping))
 
-    def _is_stopped_at_gate(self, service: pb.Service) -> bool:
+    def _waits_for_user(self, service: pb.Service) -> bool:
         """Whether the update waits for a user: at its canaries, or after a failure before this command."""
         status, before = service.update_status, self._change.update_status
-        has_failed_before = status.state == pb.UPDATE_STATE_PAUSED and status == before
-        is_known_failure = has_failed_before and is_held_back(service) and service.gate.HasField("stable")
-        return status.state == pb.UPDATE_STATE_HELD or is_known_failure
+        has_failed_before = status.state in PAUSED and status == before
+        is_accepted = service.gate.HasField("stable") if is_held_back(service) else self._accepts_pause
+        return status.state == pb.UPDATE_STATE_HELD or (has_failed_before and is_accepted)
 
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
         """Evaluates a service whose pre_start steps are running.
@@ -318,6 +247,8 @@ class Convergence:
             raise NotConverged(
                 f"{self._cause}{ending(status)}The update was rolled back: service {self.name} is as before"
             )
+        if self._cause and status.state not in ROLLED_BACK:
+            raise NotConverged(f"{self._cause}. Service {self.name} was changed again during its rollback")
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
         """Words what failed, and why: the managers' message, with the service's name in front once.
@@ -393,6 +324,8 @@ class Convergence:
         ]
         recent = (t for t in state.failures if not stopped or age_order(t) > max(stopped))
         failed = [t for t in recent if t.id not in course.forgiven]
+        if course.steady_seconds < CRASH_LOOP_SECONDS and any(t.id == course.steady_task_id for t in failed):
+            course.crashed_after_seconds = course.steady_seconds
         if is_running(task):
             # A finished rollout has already watched the tasks that it leaves.
             is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
@@ -403,6 +336,7 @@ class Convergence:
         is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
         if is_steady:
             course.forgiven.update(t.id for t in failed)
+            course.steady_task_id, course.steady_seconds = task.id, slot.running_seconds
         else:
             # While a task waits for a dependency, that says more than how the last one ended.
             last = None if awaited_service_of(task) else max(failed, key=age_order, default=None)
@@ -410,11 +344,16 @@ class Convergence:
             slot.name = name_with_node(slot.name, last, lambda node_id: self._nodes().get(node_id))
         is_to_end = self._must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
-        slot.is_settled = slot.is_up and is_steady
+        if course.crashed_after_seconds and is_running(task):
+            required_seconds = course.crashed_after_seconds + max(monitor_of(service), 2 * REQUEUE_SECONDS)
+            slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
+        slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0
         if is_steady or not (slot.trouble or self._is_too_slow(task)):
             course.troubled_since = None
         elif course.troubled_since is None:
-            course.troubled_since = now
+            course.troubled_since = now if course.first_failure_at is None else course.first_failure_at
+        if failed and not is_steady and course.first_failure_at is None:
+            course.first_failure_at = now
         if slot.trouble and service.update_status.state not in ROLLING and any(map(has_timed_out, failed)):
             # Its node has already waited for the port.
             course.troubled_since = course.best_since
@@ -458,13 +397,20 @@ class Convergence:
         service = status.service
         if service.update_status.state in ROLLING or self._cause or status.stopping:
             return False
-        if not all(slot.is_settled for slot in status.slots.values()) or not status.all_up:
+        awaited = [slot for slot in status.slots.values() if not self._has_paused_revision(service, slot)]
+        if not all(slot.is_settled for slot in awaited) or len(status.slots) != status.total:
             status.unplaced = self._unplaced(status)
             return bool(status.unplaced) or self._is_tolerated(status)
         if not self._is_changed or self._has_rolled or is_job(service.spec.mode):
             return True
         # The cluster may be about to replace these tasks, or to add others.
         return now - (self._known_since or 0) >= SETTLING_SECONDS
+
+    def _has_paused_revision(self, service: pb.Service, slot: Slot) -> bool:
+        """Whether the slot runs the revision of a paused update, which is known to fail."""
+        if service.update_status.state != pb.UPDATE_STATE_PAUSED:
+            return False
+        return not Revision(service, lambda node_id: self._nodes().get(node_id)).is_outdated(slot.task)
 
     def _unplaced(self, status: ConvergenceStatus) -> str:
         """Returns the text for `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
@@ -564,17 +510,3 @@ def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
     if failed is not None:
         return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"
     return reason_of(task) if task.status.err else ""
-
-
-def failure_message(services: Sequence[GaveUp], see: str) -> str:
-    """Lists every reason once, then what happens to the services. `see` is the command that shows them."""
-    pairs = [(name, reason) for each in services for reason, names in each.reasons.items() for name in names]
-    names = [each.name for each in services]
-    text = (
-        f"{format_failures(together(pairs), at_least=len(services))}\n"
-        f"Gave up waiting for {plural(len(names), 'service')} {', '.join(names)} after {services[0].after} "
-        f"without progress (--wait-timeout). The cluster keeps trying: see `swarmlet {see}`"
-    )
-    if all(each.is_new for each in services):
-        return text
-    return f"{text}, or go back with `swarmlet service rollback {names[0] if len(names) == 1 else 'SERVICE'}`"

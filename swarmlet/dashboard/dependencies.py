@@ -13,7 +13,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.interface import ControlInterface
-from swarmlet.convergence.convergence import REQUEUE_SECONDS, Convergence, GaveUp, NotConverged
+from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.results import REQUEUE_SECONDS, GaveUp, NotConverged
 from swarmlet.convergence.timeout import WAIT_SECONDS_DEFAULT, WaitTimeout
 from swarmlet.rules.slot_tasks import grace_of
 from swarmlet.util.task_set import cancel, first_of

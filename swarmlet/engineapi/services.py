@@ -91,7 +91,7 @@ async def update(request: web.Request) -> web.Response:
 def _note_update(request: web.Request, before: pb.Service, after: pb.Service) -> None:
     noted = request.app[UNCHANGED]
     noted.pop(after.id, None)
-    if after.version.index == before.version.index:
+    if after.spec_version == before.spec_version:
         noted[after.id] = after.version.index
     while len(noted) > _UNCHANGED_MAX:
         del noted[next(iter(noted))]

@@ -6,14 +6,15 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.control.resources.services import with_spec
-from swarmlet.manager.reconcile import Key, ReconcilePlan
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.rules import updates
 from swarmlet.rules.routes import router
 from swarmlet.rules.routes.proxies import proxy_arguments
 from swarmlet.rules.routes.traffic import traffic_arguments
 from swarmlet.store.routes import changes_routes, router_service
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
+from swarmlet.store.updates import after_event
 from swarmlet.store.watch import ObjectChange
 
 _KEY = "router"
@@ -52,10 +53,11 @@ class RouterController:
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         current = router_service(view)
         is_due = _desired_spec(view) != (None if current is None else current.spec)
-        return ReconcilePlan([_reconcile] if is_due else [])
+        return ReconcilePlan([_reconcile(now)] if is_due else [])
 
 
-def _reconcile(tx: Transaction) -> None:
+@edit
+def _reconcile(tx: Transaction, now: datetime) -> None:
     current, desired = router_service(tx.view), _desired_spec(tx.view)
     if current is None:
         if desired is not None:
@@ -63,7 +65,7 @@ def _reconcile(tx: Transaction) -> None:
     elif desired is None:
         tx.delete(pb.Service, current.id)
     elif desired != current.spec:
-        tx.update(with_spec(current, desired))
+        tx.update(after_event(tx.view, current, updates.SpecSubmitted(desired), now))
 
 
 def _desired_spec(view: Tables) -> pb.ServiceSpec | None:

@@ -79,7 +79,7 @@ def _references(service: object) -> set[Key]:
     if not isinstance(service, pb.Service):
         return set()
     found: set[Key] = set()
-    for spec in (service.spec, service.previous_spec):
+    for spec in (service.spec, service.previous_spec, service.last_good.spec):
         container = spec.task_template.container_spec
         found.update(("secret", secret.secret_id) for secret in container.secrets)
         found.update(("config", config.config_id) for config in container.configs)

@@ -12,13 +12,15 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from swarmlet.api import pb
+from swarmlet.api.modes import is_global
+from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.storage import Storage, is_shared, name_for
-from swarmlet.rules.volumes import describe_claimed, is_path, is_remote
+from swarmlet.rules.volumes import describe_claimed, is_path, is_remote, written_volumes
 from swarmlet.rules.writers import guarded_mounts, why_one_writer
 from swarmlet.store.tables import Tables, data_of, volumes_of
-from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, unnamed_data
+from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned, unnamed_data
 
 HAS_DATA = "it writes to a volume or a bind mount"
 
@@ -58,6 +60,31 @@ def why_no_overlap(
     if data_of(old).difference(folder_names(old.spec.container_spec)):
         return HAS_DATA
     return "it has a device" if _devices(old) else _why_named(old)
+
+
+def why_never_overlaps(view: Tables, spec: pb.ServiceSpec, old: pb.Task) -> str:
+    """Says why an update to `spec` stops `old` first even with the order start-first; empty if it need not.
+
+    For advice before the update. Unlike `why_no_overlap`, it includes what the successor's node will cause.
+    """
+    if reason := why_one_writer(spec, old.spec):
+        return reason
+    new, placement = pb.Task(spec=spec.task_template), spec.task_template.placement
+    volumes = set(written_volumes(new.spec)) & set(written_volumes(old.spec))
+    follows_data = volumes and (is_pinned(view, placement) or placement.sticky_volumes)
+    nodes = sum(node_matches(placement.constraints, node) for node in view.nodes)
+    keeps_node = follows_data or is_global(spec.mode) or nodes == 1
+    if shared := (_volumes_everywhere(new) & _volumes_everywhere(old)) or (keeps_node and volumes):
+        return f"it must release volume {min(shared)}"
+    if not keeps_node:
+        return ""
+    if devices := _devices(new) & _devices(old):
+        return f"it must release device {min(devices)}"
+    if any(
+        port.publish_mode == pb.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint_spec.ports
+    ):
+        return "it must release its port on the host"
+    return "its node may run only one replica" if placement.max_replicas == 1 else ""
 
 
 def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:

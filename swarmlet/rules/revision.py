@@ -9,15 +9,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from copy import deepcopy
-from datetime import datetime
 from hashlib import sha256
 
 from swarmlet.api import pb
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.port_targets import ports_of_task, serves
 from swarmlet.rules.routes.spec import target_ports
-
-IN_PROGRESS = "update in progress"
 
 
 class Revision:
@@ -43,6 +40,11 @@ class Revision:
                 return True
         desired = self._endpoint
         return not serves(task.endpoint.spec, desired) or _waits_for_removed_route(task, desired)
+
+    def is_same_release(self, task: pb.Task) -> bool:
+        """Whether the task runs what the service's template says, whatever its placement and its ports."""
+        _, is_equal_but_for_placement = self._compare(task.spec, self._template)
+        return is_equal_but_for_placement
 
     def _compare(self, spec: pb.TaskSpec, template: pb.TaskSpec) -> tuple[bool, bool]:
         """Returns whether the specs differ, and whether they are equal apart from their placement.
@@ -107,6 +109,11 @@ def is_rotation(service: pb.Service, spec: pb.ServiceSpec) -> bool:
     )
 
 
+def has_only_new_data(before: pb.ServiceSpec, after: pb.ServiceSpec) -> bool:
+    """Whether the tasks of two specs differ at most in the data of their secrets and configs."""
+    return revision_digest(without_version_ids(before)) == revision_digest(without_version_ids(after))
+
+
 def without_version_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     """A copy that is the same for all data of its secrets and configs."""
     copy = _without_secret_ids(spec)
@@ -137,13 +144,27 @@ def is_held_back(service: pb.Service) -> bool:
     return service.gate.stage != pb.ROLLOUT_STAGE_RELEASED
 
 
-def release(service: pb.Service, now: datetime) -> None:
-    """Lets the newest revision spread to all tasks."""
-    gate, status = service.gate, service.update_status
-    was_stopped = is_held_back(service) and status.state in (pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_PAUSED)
-    gate.CopyFrom(pb.RolloutGate(spec_version=gate.spec_version, digest=gate.digest))
-    if was_stopped:
-        if status.state == pb.UPDATE_STATE_PAUSED:
-            # What has failed so far is known to the user, and does not count.
-            status.started_at.FromDatetime(now)
-        status.state, status.message = pb.UPDATE_STATE_UPDATING, IN_PROGRESS
+def note_new_data(service: pb.Service, spec: pb.ServiceSpec) -> None:
+    """Records in the service's gate whether its next spec differs only in the data of secrets or configs."""
+    gate = service.gate
+    if revision_digest(spec) == revision_digest(service.spec):
+        return
+    is_data = has_only_new_data(service.spec, spec)
+    gate.keeps_canaries = is_data and (gate.HasField("held_at") or gate.keeps_canaries)
+    gate.rotation_digest = revision_digest(spec) if is_rotation(service, spec) else b""
+    if not is_data:
+        gate.ClearField("rotated_secrets")
+        return
+    if not is_held_back(service) or not (gate.rotation_digest or gate.rotated_secrets):
+        return
+    # Only secrets that the stable revision shares with the canaries: others are part of their release.
+    shared = {secret.secret_id for secret in gate.stable.spec.container_spec.secrets}
+    before, after = (revision.task_template.container_spec.secrets for revision in (service.spec, spec))
+    rotated = dict(gate.rotated_secrets)
+    for old, new in zip(before, after, strict=True):
+        earlier = [key for key, value in rotated.items() if value == old.secret_id]
+        if old.secret_id in shared:
+            earlier.append(old.secret_id)
+        rotated |= dict.fromkeys(earlier, new.secret_id)
+    gate.ClearField("rotated_secrets")
+    gate.rotated_secrets.update({old_id: new_id for old_id, new_id in rotated.items() if old_id != new_id})

@@ -17,6 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
 from swarmlet.control.revision_changes import is_same_revision
 from swarmlet.rules.dependencies import dependencies_of
+from swarmlet.rules.revision import is_held_back
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.stack.edit import merged
 from swarmlet.stack.history import deployment_id
@@ -224,12 +225,11 @@ class Deployment:
             elif change.starts_rollout or (self._plan.is_deployment and not self._plan.stack.is_project):
                 # Docker's `stack deploy` names unchanged services too.
                 self._progress.report(f"Updating service {spec.name} (id: {service.id})")
-            # An update without changes still resumes a paused one, or stores credentials or dependencies.
-            has_login = bool(spec.task_template.container_spec.pull_auth)
-            if change.starts_rollout or has_login or self._has_other_dependencies(change, service):
+            if self._needs_update(change, service):
                 with _failing_to(f"update service {spec.name}"):
                     response = await self._update(change, spec, service)
-                    if response.service.update_status.state == pb.UPDATE_STATE_PAUSED:
+                    is_paused = response.service.update_status.state == pb.UPDATE_STATE_PAUSED
+                    if is_paused and is_held_back(response.service) and self._plan.is_deployment:
                         # Scaling alone does not try a failed pre_start again; deploying does.
                         response = await self._update(change, spec, response.service)
                 self.has_revised |= not is_same_revision(change.requested, service.spec)
@@ -238,6 +238,18 @@ class Deployment:
         for warning in warnings:
             self._progress.warn(warning)
         self._follow(change.key, service, is_changed=is_changed)
+
+    def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:
+        """Whether the service has to be sent an update.
+
+        Even without changes, a deployment stores credentials and dependencies, resumes a paused update, and
+        clears the status of a completed rollback.
+        """
+        has_login = bool(change.spec.task_template.container_spec.pull_auth)
+        if change.is_changed or has_login or self._has_other_dependencies(change, service):
+            return True
+        was_rolled_back = service.update_status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+        return self._plan.is_deployment and (change.starts_rollout or was_rolled_back)
 
     def _has_other_dependencies(self, change: ServiceChange, service: pb.Service) -> bool:
         dependencies = dependencies_of(self._options(change).get("deployment", pb.Deployment()))

@@ -19,6 +19,7 @@ from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.rules.task_changes import TaskChanges, add_gates, task_changes
+from swarmlet.rules.updates import stays_paused
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.plan import DeploymentPlan, PayloadChange, is_paused
@@ -267,6 +268,13 @@ async def _add_tasks(
             change.tasks = task_changes(target.current.spec, target.spec, tasks[target.current.id], nodes)
         if target.spec is not None and not target.is_rollback:
             add_gates(change.tasks, target.current, target.spec)
+            if (
+                target.current is not None
+                and not target.current.gate.stage
+                and stays_paused(target.current, target.spec)
+            ):
+                change.tasks.kept += change.tasks.replaced
+                change.tasks.replaced = []
 
 
 async def _of_router(cluster: Cluster, targets: Sequence[_Target]) -> list[PreviewedChange]:

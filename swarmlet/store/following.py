@@ -14,6 +14,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.registry.reference import followed_tag, have_same_registry
+from swarmlet.rules.updates import stored_templates
 from swarmlet.store.authors import controller, current_author
 from swarmlet.store.tables import Tables
 
@@ -100,7 +101,7 @@ def wants(service: pb.Service, digest: str) -> bool:
 def renew_login(service: pb.Service, login: bytes) -> None:
     """Gives the login to all that new tasks are made from. It is no update: no task is replaced."""
     image = service.spec.task_template.container_spec.image
-    for task in (service.spec.task_template, service.previous_spec.task_template, service.gate.stable.spec):
+    for task in stored_templates(service):
         if have_same_registry(task.container_spec.image, image):
             task.container_spec.pull_auth = login
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import click
@@ -20,15 +20,16 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.output.screen import Display, display_for
+from swarmlet.cli.wait.last_lines import last_lines
 from swarmlet.cli.wait.published_ports import PortWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
 from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
-from swarmlet.convergence.convergence import (
+from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.results import (
     REQUEUE_SECONDS,
-    Convergence,
     ConvergenceStatus,
     GaveUp,
     NotConverged,
@@ -161,14 +162,24 @@ class ServiceWaiter:
             self._changes.close()
 
     def add(
-        self, change: pb.Service, *, is_changed: bool = True, must_complete: bool = False
+        self,
+        change: pb.Service,
+        *,
+        is_changed: bool = True,
+        must_complete: bool = False,
+        accepts_pause: bool = False,
     ) -> PendingService:
         """Adds a service to wait for.
 
         `change` is the service as the cluster answered: its version and that of its spec count.
         """
         convergence = Convergence(
-            change, self._timeout, self._list_nodes, is_changed=is_changed, must_complete=must_complete
+            change,
+            self._timeout,
+            self._list_nodes,
+            is_changed=is_changed,
+            must_complete=must_complete,
+            accepts_pause=accepts_pause,
         )
         awaited = self.services[change.id] = PendingService(convergence, is_changed)
         if self._changes is not None:
@@ -292,7 +303,14 @@ class ServiceWaiter:
         errors = [each.error for each in self.services.values() if each.error is not None]
         slow = [error for error in errors if isinstance(error, GaveUp)]
         failed = [str(error) for error in errors if not isinstance(error, GaveUp)]
-        fail_with([*failed, *([failure_message(slow, self._see)] if slow else []), *others])
+        timed_out = [failure_message(slow, self._see)] if slow else []
+        fail_with([*failed, *timed_out, *others, *self._last_lines()])
+
+    def _last_lines(self) -> Iterator[str]:
+        """Yields the end of a failed task's log for each service that has not converged."""
+        for awaited in self.services.values():
+            if awaited.error is not None and (task := awaited.convergence.failed_task()) is not None:
+                yield from last_lines(self._client, task)
 
     def _list_nodes(self) -> Mapping[str, pb.Node]:
         now = time.monotonic()
@@ -308,6 +326,7 @@ def wait_for_services(
     *,
     timeout: WaitTimeout | None,
     quiet: bool = False,
+    accepts_pause: bool = False,
 ) -> None:
     """Returns when all have converged. `changes` are the services as the cluster answered.
 
@@ -321,7 +340,7 @@ def wait_for_services(
     draw = drawing(display, is_alone=len(changes) == 1)
     with may_be_left(see), ServiceWaiter(client, timeout, see=see) as waiting:
         for change in changes:
-            waiting.add(change)
+            waiting.add(change, accepts_pause=accepts_pause)
         try:
             waiting.until(lambda: all(each.is_over for each in waiting.services.values()), draw)
         finally:
@@ -420,7 +439,9 @@ class OneService:
         if status.unpublished:
             self._display.show("ports", status.unpublished)
         if status.is_over:
-            self._display.show("verify", "Update held" if status.gate else "Service converged")
+            self._display.show(
+                "verify", _stopped_update(status).capitalize() if status.gate else "Service converged"
+            )
         elif not status.all_up:
             if self._has_verified:
                 self._display.show("verify", "Detected task failure")
@@ -506,9 +527,13 @@ def _nothing(status: ConvergenceStatus) -> str:
     return f"Nothing to wait for: {status.note}"
 
 
+def _stopped_update(status: ConvergenceStatus) -> str:
+    return "update held" if status.service.update_status.state == pb.UPDATE_STATE_HELD else "update paused"
+
+
 def _final_status(status: ConvergenceStatus) -> str:
     if status.gate:
-        return "update held"
+        return _stopped_update(status)
     if schedule_of(status.service.spec.mode) is not None:
         return f"next run {_next_run(status.service)}"
     if not status.total:

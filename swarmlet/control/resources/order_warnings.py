@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import pb
-from swarmlet.placement.overlap import Act, why_no_overlap
+from swarmlet.placement.overlap import Act, why_never_overlaps, why_no_overlap
 from swarmlet.rules.writers import rollout_configs, several_writers_setting, why_one_writer
 from swarmlet.store.tables import Tables
 
@@ -25,9 +25,10 @@ def _warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
             f"{one_writer}. If two may write there at once, say so with {several_writers_setting(spec)}"
         )
     if spec.HasField("disruption_budget") and not spec.disruption_budget.max_unavailable:
-        reason = why_no_overlap(view, spec, pb.Task(spec=spec.task_template), Act.UPDATE)
-        if reason:
-            other = "" if one_writer else ", or use --update-order start-first"
+        task = pb.Task(spec=spec.task_template)
+        obstacle = why_never_overlaps(view, spec, task)
+        if reason := obstacle or why_no_overlap(view, spec, task, Act.UPDATE):
+            other = "" if obstacle else ", or use --update-order start-first"
             yield (
                 f"with --max-unavailable 0, no update can replace a running task of service {spec.name}: "
                 f"{reason}. Allow 1{other}"

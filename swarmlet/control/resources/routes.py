@@ -6,17 +6,14 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.features import PORT_CHECKS_LEVEL, ROUTE_OPTIONS_LEVEL
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.revision import Revision
 from swarmlet.rules.routes.router import why_no_routes
-from swarmlet.rules.routes.spec import route_name, target_in_task
-from swarmlet.rules.writers import why_one_writer
+from swarmlet.rules.routes.spec import target_in_task
 from swarmlet.store.certificates import certificate_for, hide_keys
 from swarmlet.store.routes import all_routes, login_problem, router_service
-from swarmlet.store.tables import Tables, volumes_of
-from swarmlet.store.volumes import is_pinned
+from swarmlet.store.tables import Tables
 
 _WARNINGS_MAX = 10
 
@@ -53,49 +50,6 @@ def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.Route
     if status.certificate.HasField("issued"):
         status.certificate.issued.ClearField("chain_pem")
     return status
-
-
-def interruption_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
-    """Warns if the update to `spec` stops all tasks behind its routes before a new one serves."""
-    service = view.services.by_name(spec.name)
-    routes = [route for route in spec.endpoint_spec.routes if route.target_port]
-    if service is None or not routes:
-        return []
-    tasks = view.tasks.find("service", service.id)
-    serving = [task for task in tasks if taskstate.is_running(task) and task.endpoint.spec.routes]
-    revision = Revision(pb.Service(spec=spec), view.nodes.get)
-    is_scaled_to_zero = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-    if not serving or is_scaled_to_zero or not all(map(revision.is_outdated, serving)):
-        return []
-    is_rollback = service.spec == spec and service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
-    kind = "rollback" if is_rollback else "update"
-    config = spec.rollback_config if is_rollback else spec.update_config
-    is_configured = spec.HasField("rollback_config" if is_rollback else "update_config")
-    at_once = (config.parallelism if is_configured else 1) or len(serving)
-    if spec.canary.tasks and not is_rollback:
-        at_once = min(at_once, spec.canary.tasks)
-    volumes = volumes_of(serving[0]) & volumes_of(pb.Task(spec=spec.task_template))
-    must_stop_first = bool(volumes) and _stays_on_its_node(view, spec.task_template.placement)
-    must_stop_first |= bool(why_no_overlap(view, spec, serving[0], Act.UPDATE, config.order))
-    if at_once < len(serving) or not must_stop_first:
-        return []
-    if len(serving) > 1:
-        cause = "all its tasks stop at once"
-        cure = f"use --{kind}-parallelism 1 (in a stack: deploy.{kind}_config.parallelism)"
-    elif volumes or why_one_writer(spec, serving[0].spec):
-        data = f"volume {min(volumes)}" if volumes else "its data"
-        cause = f"its only task must release {data} before the new one starts"
-        cure = "keep the data in a service of its own"
-    else:
-        cause = "its only task stops before the new one starts"
-        cure = f"use --{kind}-order start-first (in a stack: deploy.{kind}_config.order), or run 2 replicas"
-    url = f"https://{route_name(routes[0])}"
-    return [f"the {kind} of {spec.name} interrupts {url}: {cause}. To avoid that, {cure}"]
-
-
-def _stays_on_its_node(view: Tables, placement: pb.Placement) -> bool:
-    """Whether the successor of a task with volumes gets the same node."""
-    return is_pinned(view, placement) or placement.sticky_volumes or len(view.nodes) == 1
 
 
 def _guard_problem(view: Tables, route: pb.Route, service: pb.Service) -> str:

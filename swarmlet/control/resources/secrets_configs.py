@@ -10,6 +10,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Iterable
 from copy import deepcopy
+from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.api import pb
@@ -20,7 +21,7 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_named
-from swarmlet.control.resources.services import store_changed, with_spec
+from swarmlet.control.resources.services import store_changed
 from swarmlet.control.validation.acme_settings import check_acme_secret_change
 from swarmlet.control.validation.backups import check_secret_change
 from swarmlet.control.validation.secret_config_spec import (
@@ -29,10 +30,12 @@ from swarmlet.control.validation.secret_config_spec import (
     validate_payload_spec,
     validate_templating,
 )
+from swarmlet.rules import updates
 from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.secret_variables import variable_value
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
+from swarmlet.store.updates import after_event
 from swarmlet.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -125,7 +128,7 @@ class Payloads(ControlBase):
         new_id = id_from(table.kind, operation_id)
 
         def update(transaction: Transaction) -> None:
-            _change(transaction, table, find_named(table, reference), request, new_id=new_id)
+            _change(transaction, table, find_named(table, reference), request, now=self.now(), new_id=new_id)
 
         index = await self._commit(operation_id, update)
         return table.get(new_id) or find_named(table, reference), index
@@ -170,6 +173,7 @@ def _change(
     request: pb.UpdateConfigRequest | pb.UpdateSecretRequest,
     *,
     new_id: str,
+    now: datetime,
 ) -> None:
     """Changes the labels; other data makes a new version, to which its services are updated, unless deferred.
 
@@ -214,8 +218,9 @@ def _change(
                     variable_value(reference, latest.spec.data)
             if _is_deferred(transaction.view, service, request):
                 continue
+            event = updates.SpecSubmitted(_with_latest(service, table.kind, earlier, latest.id))
             try:
-                store_changed(transaction, _with_latest(service, table.kind, earlier, latest.id))
+                store_changed(transaction, after_event(transaction.view, service, event, now))
             except FailedPrecondition as error:
                 raise FailedPrecondition(
                     f"service {service.spec.name} uses the {table.kind} and cannot be updated: {error}"
@@ -263,8 +268,8 @@ def _held_back_users(view: Tables, word: str, versions: Iterable[pb.Secret | pb.
     return {user.spec.name for user in users if user.gate.HasField("stable")}
 
 
-def _with_latest(service: pb.Service, word: str, earlier: set[str], latest_id: str) -> pb.Service:
-    """The service with the latest version of a secret or config instead of earlier ones."""
+def _with_latest(service: pb.Service, word: str, earlier: set[str], latest_id: str) -> pb.ServiceSpec:
+    """The service's spec with the latest version of a secret or config instead of earlier ones."""
     spec = deepcopy(service.spec)
     container = spec.task_template.container_spec
     if word == "secret":
@@ -273,4 +278,4 @@ def _with_latest(service: pb.Service, word: str, earlier: set[str], latest_id: s
     else:
         for config in container.configs:
             config.config_id = latest_id if config.config_id in earlier else config.config_id
-    return with_spec(service, spec)
+    return spec

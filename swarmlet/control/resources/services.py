@@ -8,7 +8,6 @@ from datetime import datetime
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import (
-    DEFERRED_DATA_LEVEL,
     IPV6_PORTS_LEVEL,
     PROJECT_FOLDERS_LEVEL,
     SAVED_FILES_LEVEL,
@@ -18,7 +17,7 @@ from swarmlet.api.field_marks import require_features
 from swarmlet.api.ids import id_from
 from swarmlet.api.jobs import begin_run, schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
+from swarmlet.api.updatestate import PAUSED, is_rolling_back, still_paused_warning
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
 from swarmlet.control.names import generate_name
@@ -33,7 +32,6 @@ from swarmlet.control.resources.revisions import (
     spec_of_revision,
     with_present_safeguards,
 )
-from swarmlet.control.resources.routes import interruption_warnings
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation import backups
@@ -52,34 +50,29 @@ from swarmlet.control.validation.service_spec import (
     validate_service_spec,
 )
 from swarmlet.control.validation.unrunnable import check_runnable, unrunnable_warnings
+from swarmlet.rules import updates
 from swarmlet.rules.constraints import constraint_warnings
 from swarmlet.rules.dependencies import dependencies_of
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
 from swarmlet.rules.project_files import folder_names, saved_files
 from swarmlet.rules.revision import (
-    IN_PROGRESS,
-    Revision,
     is_held_back,
-    is_rotation,
     is_unseen,
-    release,
-    revision_digest,
-    without_version_ids,
 )
 from swarmlet.rules.secret_variables import variable_value
 from swarmlet.rules.writers import rollback_refusal, single_writer_refusal
-from swarmlet.store.following import add_follow_status, note_replacement, note_rollback
+from swarmlet.store.following import add_follow_status
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
+from swarmlet.store.updates import after_event
 from swarmlet.util.plurals import plural
 
 ROLLBACK_PREVIOUS = "previous"
 ROLLBACK_REVISION = "revision"
 _CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
 _FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
-_NOT_DONE = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_UPDATING)
 
 
 class Services(ControlBase):
@@ -161,21 +154,20 @@ class Services(ControlBase):
                 raise Conflict("update out of sequence")
             if current.spec.endpoint_spec.is_router:
                 requested = request.spec if request.HasField("spec") and not is_rollback else None
-                changed = with_spec(current, restarted_router(current.spec, requested))
+                spec = restarted_router(current.spec, requested)
+                changed = after_event(view, current, updates.SpecSubmitted(spec), self.now())
             elif request.rebalance:
                 changed = self._to_rebalance(current)
             elif request.rollback == ROLLBACK_REVISION:
                 spec = spec_of_revision(view, current, request.revision)
                 changed = current if spec == current.spec else self._rolled_back(view, current, spec)
             elif request.promote:
-                changed = self._promoted(current)
+                changed = self._promoted(view, current)
             elif is_rollback:
                 changed = current if is_rolling_back(current) else self._rolled_back(view, current)
             else:
                 spec = updated_spec(view, current, request.spec)
-                changed = with_spec(_with_due_update(view, current, spec, self.now()), spec)
-                if view.feature_level < DEFERRED_DATA_LEVEL and _completes_data_update(current, changed):
-                    changed.previous_spec.CopyFrom(current.previous_spec)
+                changed = after_event(view, current, updates.SpecSubmitted(spec), self.now())
                 if (dependencies := dependencies_of(request.deployment)) is not None:
                     changed.dependencies.CopyFrom(dependencies)
             if changed == current:
@@ -200,6 +192,8 @@ class Services(ControlBase):
         if not is_rollback:
             before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
             warnings += volume_warnings(before, after)
+            if service.update_status.state in PAUSED and service.spec != requested_for.spec:
+                warnings.append(still_paused_warning(service))
         elif request.rollback == ROLLBACK_PREVIOUS and is_rolling_back(requested_for):
             name = service.spec.name
             warnings.append(
@@ -215,7 +209,6 @@ class Services(ControlBase):
             *data_warnings(self.store.view, spec, before),
             *order_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
-            *interruption_warnings(self.store.view, spec),
             *option_warnings(spec),
             *unrunnable_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
@@ -240,7 +233,7 @@ class Services(ControlBase):
         changed.ClearField("rebalance_result")
         return changed
 
-    def _promoted(self, current: pb.Service) -> pb.Service:
+    def _promoted(self, view: Tables, current: pb.Service) -> pb.Service:
         name = current.spec.name
         if is_unseen(current) or current.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
             raise FailedPrecondition(
@@ -248,9 +241,7 @@ class Services(ControlBase):
             )
         if not is_held_back(current):
             raise FailedPrecondition(f"service {name} has no update that waits to be promoted")
-        changed = deepcopy(current)
-        release(changed, self.now())
-        return changed
+        return after_event(view, current, updates.Promoted(), self.now())
 
     def _rolled_back(
         self, view: Tables, current: pb.Service, spec: pb.ServiceSpec | None = None
@@ -264,16 +255,7 @@ class Services(ControlBase):
         if gone := rejoin_networks(view, previous, network_names(revisions_of(view, current))):
             raise NotFound(f"service {current.spec.name} cannot be rolled back: {gone}")
         resolve_networks(view, previous)
-        changed = with_spec(current, previous)
-        note_rollback(changed, current.spec)
-        if is_job(changed.spec.mode):
-            # Jobs have neither rolling updates nor rollbacks.
-            return changed
-        changed.update_status.Clear()
-        changed.update_status.state = pb.UPDATE_STATE_ROLLBACK_STARTED
-        changed.update_status.message = "manually requested rollback"
-        changed.update_status.started_at.FromDatetime(self.now())
-        return changed
+        return after_event(view, current, updates.RollbackRequested(previous), self.now())
 
 
 def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -> pb.ServiceSpec:
@@ -324,110 +306,6 @@ def store_changed(transaction: Transaction, changed: pb.Service) -> None:
     beside_spec = changed.ByteSize() - changed.spec.ByteSize()
     transaction.bytes_max = min(transaction.bytes_max + beside_spec, _CHANGE_BYTES_MAX)
     transaction.update(changed)
-
-
-def with_spec(current: pb.Service, spec: pb.ServiceSpec) -> pb.Service:
-    """The service with a new spec. An update without changes only resumes a paused one."""
-    changed = deepcopy(current)
-    is_changed = spec != current.spec
-    state = current.update_status.state
-    is_alike = (
-        spec.task_template == current.spec.task_template
-        and spec.endpoint_spec == current.spec.endpoint_spec
-        and spec.pre_start.steps == current.spec.pre_start.steps
-        and (spec.canary == current.spec.canary or state != pb.UPDATE_STATE_HELD)
-    )
-    goes_on = state in UPDATING and is_alike
-    # Nor do placement rules, logins and routes make another release, which would not be watched.
-    goes_on |= state == pb.UPDATE_STATE_UPDATING and revision_digest(spec) == revision_digest(current.spec)
-    # Scaling neither runs a failed pre_start again, nor resumes failed canaries.
-    goes_on |= is_held_back(current) and _differ_in_mode_alone(spec, current.spec)
-    if not goes_on and (is_changed or state in PAUSED):
-        # The rollout of the change writes a new one.
-        changed.ClearField("update_status")
-    if is_changed:
-        if goes_on and not changed.update_status.first_spec_version:
-            changed.update_status.first_spec_version = current.spec_version.index
-        is_unproven = (
-            state == pb.UPDATE_STATE_PAUSED
-            or is_held_back(current)
-            or (goes_on and state == pb.UPDATE_STATE_UPDATING)
-        )
-        has_previous = current.HasField("previous_spec")
-        if not (is_unproven and has_previous and current.previous_spec != spec):
-            # Otherwise, a rollback leads to what ran before, not to a spec that has just failed or still may.
-            changed.previous_spec.CopyFrom(current.spec)
-            if goes_on and is_rolling_back(current) and not has_previous:
-                # Its absence shows that the rollback is automatic, which `status` reports.
-                changed.ClearField("previous_spec")
-        elif goes_on and spec.mode != current.spec.mode:
-            # Scaling a service while it is updated is not undone with the update.
-            changed.previous_spec.mode.CopyFrom(spec.mode)
-        if current.HasField("gate"):
-            _note_new_data(changed.gate, current, spec)
-        changed.spec.CopyFrom(spec)
-        changed.spec_version.index = current.spec_version.index + 1
-        note_replacement(changed, current.spec)
-    return changed
-
-
-def _with_due_update(view: Tables, current: pb.Service, spec: pb.ServiceSpec, now: datetime) -> pb.Service:
-    """Begins an update that the orchestrator has not seen yet, so that a change right after it keeps it."""
-    is_new = current.update_status.state == pb.UPDATE_STATE_NONE and current.HasField("previous_spec")
-    if not is_new or spec == current.spec or is_job(spec.mode):
-        return current
-    if not revision_digest(current.previous_spec) != revision_digest(current.spec) == revision_digest(spec):
-        return current
-    tasks = filter(taskstate.is_desired_up, view.tasks.find("service", current.id))
-    if not any(map(Revision(current, view.nodes.get).is_outdated, tasks)):
-        return current
-    begun = deepcopy(current)
-    begun.update_status.state, begun.update_status.message = pb.UPDATE_STATE_UPDATING, IN_PROGRESS
-    begun.update_status.started_at.FromDatetime(now)
-    return begun
-
-
-def _completes_data_update(current: pb.Service, changed: pb.Service) -> bool:
-    """Whether the change follows new data that is still being rolled out, so that a rollback undoes both.
-
-    Docker's client deploys a stack in these two steps.
-    """
-    return (
-        current.update_status.state in _NOT_DONE
-        and changed.spec not in (current.spec, current.previous_spec)
-        and not _differ_in_mode_alone(changed.spec, current.spec)
-        and without_version_ids(current.previous_spec) == without_version_ids(current.spec)
-    )
-
-
-def _differ_in_mode_alone(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
-    scaled = deepcopy(one)
-    scaled.mode.CopyFrom(other.mode)
-    return one.mode != other.mode and scaled == other
-
-
-def _note_new_data(gate: pb.RolloutGate, current: pb.Service, spec: pb.ServiceSpec) -> None:
-    """Tells the orchestrator whether the revision of `spec` differs from the present one in data alone."""
-    if revision_digest(spec) == revision_digest(current.spec):
-        return
-    is_data = revision_digest(without_version_ids(spec)) == revision_digest(without_version_ids(current.spec))
-    gate.keeps_canaries = is_data and (gate.HasField("held_at") or gate.keeps_canaries)
-    gate.rotation_digest = revision_digest(spec) if is_rotation(current, spec) else b""
-    if not is_data:
-        gate.ClearField("rotated_secrets")
-        return
-    if not is_held_back(current) or not (gate.rotation_digest or gate.rotated_secrets):
-        return
-    # Only secrets that the stable revision shares with the canaries: others are part of their release.
-    shared = {each.secret_id for each in gate.stable.spec.container_spec.secrets}
-    before, after = (each.task_template.container_spec.secrets for each in (current.spec, spec))
-    rotated = dict(gate.rotated_secrets)
-    for old, new in zip(before, after, strict=True):
-        earlier = [key for key, value in rotated.items() if value == old.secret_id]
-        earlier += [old.secret_id] * (old.secret_id in shared)
-        rotated |= dict.fromkeys(earlier, new.secret_id)
-    gate.ClearField("rotated_secrets")
-    gate.rotated_secrets.update({old_id: new_id for old_id, new_id in rotated.items() if old_id != new_id})
 
 
 def _first_status(spec: pb.ServiceSpec, now: datetime) -> pb.JobStatus:

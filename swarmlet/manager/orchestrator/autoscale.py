@@ -137,9 +137,9 @@ def _scale(tx: Transaction, planned: pb.Service, replicas: int, reason: str, now
         return
     with tx.edit(service) as changed:
         changed.spec.mode.replicated.replicas = replicas
-        before = changed.previous_spec.mode.replicated
-        if before.HasField("autoscale"):
-            # A rollback changes what runs, not how much of it is needed.
-            before.replicas = min(max(replicas, before.autoscale.min), before.autoscale.max)
+        for before in (changed.previous_spec.mode.replicated, changed.last_good.spec.mode.replicated):
+            if before.HasField("autoscale"):
+                # A rollback changes what runs, not how much of it is needed.
+                before.replicas = min(max(replicas, before.autoscale.min), before.autoscale.max)
         changed.autoscale_status.message = reason
         changed.autoscale_status.scaled_at.FromDatetime(now)

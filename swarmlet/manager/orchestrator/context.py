@@ -9,8 +9,8 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import is_terminal
-from swarmlet.api.updatestate import PAUSED, UPDATING
+from swarmlet.api.taskstate import is_running, is_terminal
+from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
 from swarmlet.manager.orchestrator.dependencies import (
@@ -19,10 +19,14 @@ from swarmlet.manager.orchestrator.dependencies import (
     is_overdue,
     missing_services,
 )
+from swarmlet.manager.orchestrator.last_good import fallback_model
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
+from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.revision import Revision, is_held_back
 from swarmlet.rules.slot_tasks import SlotTasks, age_order
+from swarmlet.rules.spec_changes import update_config_of
+from swarmlet.rules.updates import last_good_spec
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 
@@ -31,6 +35,8 @@ SETTLE = timedelta(seconds=2)
 
 Whatever cannot run (a wrong argument, a variable that is missing) ends within its first second or two.
 """
+REPORT_POLL = timedelta(seconds=0.5)
+"""No stored change tells when a node has reported to the leader."""
 
 
 class PlanContext:
@@ -55,7 +61,11 @@ class PlanContext:
         self.is_held_back = is_held_back(service)
         self.is_rolling = self.is_updating and not self.is_held_back
         """Whether the update will replace every outdated task."""
-        self.update_config = _update_config(service)
+        self.awaits_first_batch = (
+            self.is_updating and service.update_status.first_batch == pb.FIRST_BATCH_AWAITED
+        )
+        kind = "rollback" if is_rolling_back(service) else "update"
+        self.update_config = update_config_of(service.spec, f"{kind}_config")
         self.budget = Budget(view, service, now)
         self.takeovers_left = 0
         """How many more tasks may be stopped now because their successors are prepared."""
@@ -86,6 +96,33 @@ class PlanContext:
         """Whether the task serves where it is, or will once its health check says so."""
         return task.status.state >= pb.TASK_STATE_STARTING and self.is_healthy(task)
 
+    def is_good(self, task: pb.Task) -> bool:
+        """Whether the task runs the release of the service's last good revision."""
+        return self._good_revision.is_same_release(task)
+
+    def spares(self, task: pb.Task) -> bool:
+        """Whether an outdated task that does not serve keeps its revision until the first batch has passed.
+
+        That is so for the good revision, as long as it runs anywhere. Under a budget, a replica that keeps
+        failing would block the update.
+        """
+        return (
+            self.awaits_first_batch
+            and not self.budget.is_set
+            and self.is_good(task)
+            and self._good_revision_runs
+        )
+
+    def is_confirmed(self, task: pb.Task, plan: ReconcilePlan) -> bool:
+        """Whether the task's node is in touch with this leader. Requeues the plan if it is not.
+
+        After a failover, a task that has crashed in the meantime is still stored as running.
+        """
+        if self._has_reported(task.node_id):
+            return True
+        plan.requeue_at(self.now + REPORT_POLL)
+        return False
+
     def stops_first(self, old: pb.Task, act: Act = Act.UPDATE) -> bool:
         """Whether the task has to stop before its successor starts."""
         return bool(why_no_overlap(self.view, self.service.spec, old, act, self.update_config.order))
@@ -95,6 +132,34 @@ class PlanContext:
         """For how long after its start a task's failure counts as a failure of the update."""
         config = self.update_config
         return restart.nanoseconds(config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS)
+
+    @property
+    def counts_all_crashes(self) -> bool:
+        """Whether a new task's crash counts until the update ends, as it does with the default monitor time.
+
+        Clients store the default beside any other update setting, so its presence says nothing.
+        """
+        return self.monitor == restart.nanoseconds(UPDATE_MONITOR_NS) and not is_rolling_back(self.service)
+
+    @property
+    def overlap_min(self) -> timedelta:
+        """How long a new task runs beside its predecessor, unless a first batch has proven the release."""
+        has_passed = self.is_updating and self.service.update_status.first_batch == pb.FIRST_BATCH_PASSED
+        return timedelta(0) if has_passed else SETTLE
+
+    @cached_property
+    def fallback(self) -> pb.Task | None:
+        """The model for added replicas while the current revision is held back or paused; else None."""
+        return fallback_model(self.view, self.service)
+
+    @cached_property
+    def _good_revision_runs(self) -> bool:
+        running = filter(is_running, self.view.tasks.find("service", self.service.id))
+        return any(self.is_healthy(task) and self.is_good(task) for task in running)
+
+    @cached_property
+    def _good_revision(self) -> Revision:
+        return Revision(pb.Service(spec=last_good_spec(self.service)), self.view.nodes.get)
 
     @property
     def canary_wait(self) -> timedelta:
@@ -113,17 +178,6 @@ class PlanContext:
     def awaited_service(self) -> str:
         """The name of a missing dependency that keeps tasks from starting; empty if there is none."""
         return next((each.spec.name for each in self.missing_services if not is_overdue(self.view, each)), "")
-
-
-def _update_config(service: pb.Service) -> pb.UpdateConfig:
-    """The settings of the update in progress; without any, Docker's default of one slot at a time."""
-    spec = service.spec
-    if service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
-        if spec.HasField("rollback_config"):
-            return spec.rollback_config
-    elif spec.HasField("update_config"):
-        return spec.update_config
-    return pb.UpdateConfig(parallelism=1)
 
 
 def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:

@@ -8,31 +8,31 @@ canaries keep their revision, and new ones get the stable one: the revision from
 
 from __future__ import annotations
 
+from copy import deepcopy
 from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.api.updatestate import UNFINISHED
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import task_model, time_of, unchanged_service
 from swarmlet.manager.reconcile import edit
+from swarmlet.rules import updates
 from swarmlet.rules.revision import (
-    IN_PROGRESS,
     Revision,
     has_gates,
     is_held_back,
     is_unseen,
-    release,
     revision_digest,
 )
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
-
-_AT_THE_GATE = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_HELD, pb.UPDATE_STATE_PAUSED)
+from swarmlet.store.updates import after_event
 
 
 def is_due(service: pb.Service) -> bool:
     """Whether `review` has to come before any other plan: the spec is new, or a user has resumed it."""
-    return is_unseen(service) or (is_held_back(service) and service.update_status.state not in _AT_THE_GATE)
+    return is_unseen(service) or (is_held_back(service) and service.update_status.state not in UNFINISHED)
 
 
 def replicas_due(s: PlanContext) -> int:
@@ -53,25 +53,23 @@ def review(tx: Transaction, service_id: str, now: datetime) -> None:
     service = tx.get(pb.Service, service_id)
     if service is None or not is_due(service):
         return
-    with tx.edit(service) as changed:
-        gate = changed.gate
-        gate.spec_version.CopyFrom(service.spec_version)
-        if not has_gates(service.spec):
-            release(changed, now)
-            changed.ClearField("gate")
-        elif (digest := revision_digest(service.spec)) != gate.digest:
-            _begin(tx.view, changed, digest, now)
-        elif gate.stage == pb.ROLLOUT_STAGE_CANARY and not service.spec.canary.tasks:
-            release(changed, now)
-        if is_held_back(changed) and changed.update_status.state not in _AT_THE_GATE:
-            changed.update_status.CopyFrom(
-                pb.UpdateStatus(state=pb.UPDATE_STATE_UPDATING, message=IN_PROGRESS)
-            )
-            changed.update_status.started_at.FromDatetime(now)
+    changed = deepcopy(service)
+    changed.gate.spec_version.CopyFrom(service.spec_version)
+    if not has_gates(service.spec):
+        changed = after_event(tx.view, changed, updates.Promoted(), now)
+        changed.ClearField("gate")
+    elif (digest := revision_digest(service.spec)) != service.gate.digest:
+        changed = _begin(tx.view, changed, digest, now)
+    elif service.gate.stage == pb.ROLLOUT_STAGE_CANARY and not service.spec.canary.tasks:
+        changed = after_event(tx.view, changed, updates.Promoted(), now)
+    if is_held_back(changed) and changed.update_status.state not in UNFINISHED:
+        changed = after_event(tx.view, changed, updates.Started(), now)
+    tx.update(changed)
 
 
-def _begin(view: Tables, service: pb.Service, digest: bytes, now: datetime) -> None:
-    """Closes the gate for a new revision, unless that is a way back."""
+def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> pb.Service:
+    """Returns the service with its gate closed for a new revision, unless that revision is a rollback."""
+    service = deepcopy(current)
     gate = service.gate
     # A first deployment has nothing to go back to that has passed.
     is_first = is_held_back(service) and not gate.HasField("stable")
@@ -86,11 +84,11 @@ def _begin(view: Tables, service: pb.Service, digest: bytes, now: datetime) -> N
         gate.ClearField("held_at")
     is_rollback = service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
     if (is_rollback and not is_first) or digest == gate.stable_digest:
-        release(service, now)
-    elif service.spec.pre_start.steps and digest != gate.rotation_digest:
+        return after_event(view, service, updates.Promoted(), now)
+    if service.spec.pre_start.steps and digest != gate.rotation_digest:
         gate.stage = pb.ROLLOUT_STAGE_PRE_START
-    else:
-        pass_pre_start(view, service, now)
+        return service
+    return after_pre_start(view, service, now)
 
 
 def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
@@ -117,16 +115,15 @@ def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
     )
 
 
-def pass_pre_start(view: Tables, service: pb.Service, now: datetime) -> None:
-    """Takes a service whose steps have all succeeded, or that has none, to its next stage."""
-    gate = service.gate
-    if not gate.HasField("stable"):
-        # A first deployment is no update.
-        service.ClearField("update_status")
-    elif service.spec.canary.tasks and Revision(service, view.nodes.get).is_outdated(gate.stable):
-        gate.stage = pb.ROLLOUT_STAGE_CANARY
-        return
-    release(service, now)
+def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Service:
+    """Returns the service at its next stage, once its steps have all succeeded or if it has none."""
+    if not service.gate.HasField("stable"):
+        service = after_event(view, service, updates.FirstDeploymentPassed(), now)
+    elif service.spec.canary.tasks and Revision(service, view.nodes.get).is_outdated(service.gate.stable):
+        at_canaries = deepcopy(service)
+        at_canaries.gate.stage = pb.ROLLOUT_STAGE_CANARY
+        return at_canaries
+    return after_event(view, service, updates.Promoted(), now)
 
 
 # ---- the canaries' stage
@@ -137,12 +134,11 @@ def hold_at_canaries(tx: Transaction, s: PlanContext, canaries: int, slots: int,
     """Holds the rollout, and says what happens next."""
     if (service := unchanged_service(tx, s.service)) is None:
         return
-    with tx.edit(service) as changed:
-        if since != time_of(s.service.gate.held_at):
-            changed.gate.held_at.FromDatetime(since)
-        changed.gate.keeps_canaries = False
-        changed.update_status.state = pb.UPDATE_STATE_HELD
-        changed.update_status.message = canary_hold_message(s, canaries, slots, since)
+    held = after_event(tx.view, service, updates.Held(canary_hold_message(s, canaries, slots, since)), s.now)
+    if since != time_of(s.service.gate.held_at):
+        held.gate.held_at.FromDatetime(since)
+    held.gate.keeps_canaries = False
+    tx.update(held)
 
 
 def canary_hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> str:
@@ -152,19 +148,3 @@ def canary_hold_message(s: PlanContext, canaries: int, slots: int, since: dateti
         f"the update is held with {canaries} of {slots} tasks on the new revision: go on with "
         f"`swarmlet service promote {name}`, or go back with `swarmlet service rollback {name}`{ending}"
     )
-
-
-@edit
-def interrupt_canary_hold(tx: Transaction, s: PlanContext) -> None:
-    """Shows a held update as updating again, for the time that further canaries take."""
-    if (service := unchanged_service(tx, s.service)) is not None:
-        with tx.edit(service) as changed:
-            changed.update_status.state = pb.UPDATE_STATE_UPDATING
-            changed.update_status.message = IN_PROGRESS
-
-
-@edit
-def promote(tx: Transaction, s: PlanContext) -> None:
-    if (service := unchanged_service(tx, s.service)) is not None:
-        with tx.edit(service) as changed:
-            release(changed, s.now)

@@ -15,19 +15,20 @@ from swarmlet.api.defaults import PRE_START_TIMEOUT_NS
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.gate import pass_pre_start
+from swarmlet.manager.orchestrator.gate import after_pre_start
 from swarmlet.manager.orchestrator.restart import nanoseconds
-from swarmlet.manager.orchestrator.rollout import NO_NODE_MAX, roll_back
+from swarmlet.manager.orchestrator.slot_updates import NO_NODE_MAX
 from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
+from swarmlet.manager.orchestrator.update_events import fail_update
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.registry.reference import ImageReference
+from swarmlet.rules import updates
 from swarmlet.rules.privileges import spec_refusal
 from swarmlet.rules.rejections import cause_of
-from swarmlet.rules.revision import IN_PROGRESS
-from swarmlet.store.authors import acting_as, current_author
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
+from swarmlet.store.updates import after_event
 from swarmlet.util.quantities import format_duration
 
 
@@ -76,10 +77,12 @@ def _watch(s: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> None:
         late = f"it did not {verb} within {format_duration(limit_ns)}"
         reason = (status.err or status.message) if is_to_run(task.desired_state) else late
         where = f" (on {s.view.hostname(task.node_id)})" if cause_of(task) else ""
-        plan.edits.append(_fail(s, reason + where, status.output))
+        plan.edits.append(
+            _fail(s, reason + where, status.output, is_rejected=status.state == pb.TASK_STATE_REJECTED)
+        )
     elif status.state < pb.TASK_STATE_ASSIGNED and status.err:
         if _has_passed(s, time_of(task.created_at), NO_NODE_MAX, plan):
-            plan.edits.append(_fail(s, status.err))
+            plan.edits.append(_fail(s, status.err, has_no_node=True))
     elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(s, task.node_id, plan):
         plan.edits.append(_fail(s, f"it {_unknown(s, task)}"))
     elif is_to_run(task.desired_state) and _has_passed(s, time_of(since), nanoseconds(limit_ns), plan):
@@ -137,9 +140,9 @@ def _create(tx: Transaction, s: PlanContext) -> None:
         _fail(s, error.message)(tx)
         return
     tx.create(task)
-    with tx.edit(service) as changed:
-        changed.gate.step_task_id = task.id
-        changed.update_status.message = f"{_step_name(service)} is running"
+    changed = after_event(tx.view, service, updates.Progressed(f"{_step_name(service)} is running"), s.now)
+    changed.gate.step_task_id = task.id
+    tx.update(changed)
 
 
 def _use_image(spec: pb.TaskSpec, image: str) -> None:
@@ -169,27 +172,22 @@ def _succeed(tx: Transaction, s: PlanContext) -> None:
         changed.gate.step += 1
         changed.gate.ClearField("step_task_id")
         if changed.gate.step == len(service.spec.pre_start.steps):
-            changed.update_status.message = IN_PROGRESS
-            pass_pre_start(tx.view, changed, s.now)
+            progressed = after_event(tx.view, changed, updates.Progressed(), s.now)
+            changed.CopyFrom(after_pre_start(tx.view, progressed, s.now))
 
 
 @edit
-def _fail(tx: Transaction, s: PlanContext, reason: str, output: str = "") -> None:
+def _fail(
+    tx: Transaction,
+    s: PlanContext,
+    reason: str,
+    output: str = "",
+    *,
+    has_no_node: bool = False,
+    is_rejected: bool = False,
+) -> None:
     """Pauses the update, or rolls it back; it never continues."""
     if (service := unchanged_service(tx, s.service)) is None:
         return
     message = f"{service.spec.name}: {_step_name(service)} failed: {reason.strip().rstrip('.')}"
-    if s.update_config.failure_action == pb.FAILURE_ACTION_ROLLBACK and service.gate.HasField("stable"):
-        roll_back(s, message)(tx)
-    current = tx.get(pb.Service, service.id)
-    assert current is not None
-    # The last edit of an object names the author.
-    with (
-        acting_as(tx.author_of(current) if current != service else current_author()),
-        tx.edit(current) as changed,
-    ):
-        changed.gate.ClearField("step_task_id")
-        changed.update_status.output = output
-        if changed.update_status.state == pb.UPDATE_STATE_UPDATING:
-            changed.update_status.state = pb.UPDATE_STATE_PAUSED
-            changed.update_status.message = message
+    fail_update(s, updates.TaskFailed(message, output, has_no_node, is_rejected))(tx)

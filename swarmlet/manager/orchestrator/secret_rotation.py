@@ -6,16 +6,17 @@ run for the monitor time, the stable revision gets it, and its tasks are replace
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
-from swarmlet.manager.orchestrator.slot import replace, stable_for
+from swarmlet.manager.orchestrator.slot import numbered_model, replace
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
+from swarmlet.manager.orchestrator.update_events import send_event
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.rules.revision import revision_digest
+from swarmlet.rules import updates
 from swarmlet.rules.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.store.transaction import Transaction
 
@@ -23,7 +24,7 @@ from swarmlet.store.transaction import Transaction
 def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> pb.Task | None:
     """Plans the `slots` that are no canaries. Returns a task that has failed with the new data, if any."""
     if _has_old_secret(s, s.service.gate.stable):
-        plan.edits.append(_rotate_stable(s))
+        plan.edits.append(send_event(s, updates.SecretsRotated(s.service.gate.rotated_secrets)))
         return None
     waiting, busy = [], 0
     pause = max(nanoseconds(s.update_config.delay_ns), SETTLE)
@@ -44,7 +45,8 @@ def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePla
     waiting.sort(key=lambda slot: s.is_up(slot.outdated[0]))
     allowed = (slot for slot in waiting if s.budget.allows(slot.outdated[0]))
     for slot in islice(allowed, max((s.update_config.parallelism or len(slots)) - busy, 0)):
-        plan.edits.append(replace(s, slot.outdated[0], like=stable_for(s.service, slot.tasks)))
+        stable = numbered_model(s.service.gate.stable, s.service, slot.tasks)
+        plan.edits.append(replace(s, slot.outdated[0], like=stable))
     if not waiting and not busy:
         plan.edits.append(_finish(s))
     return None
@@ -58,27 +60,6 @@ def _failure(s: PlanContext, slot: SlotTasks) -> pb.Task | None:
     began = time_of(s.service.update_status.started_at)
     new = (task for task in slot.tasks if time_of(task.created_at) >= began and not _has_old_secret(s, task))
     return next((task for task in new if ended_by_itself(task) and not is_finally_complete(task)), None)
-
-
-@edit
-def _rotate_stable(tx: Transaction, s: PlanContext) -> None:
-    """Gives the stable revision the rotated secrets.
-
-    The previous spec changes too: a rollback of the canaries must not bring the old password back.
-    """
-    if (service := unchanged_service(tx, s.service)) is None:
-        return
-    with tx.edit(service) as changed:
-        gate = changed.gate
-        is_previous = gate.stable_digest == revision_digest(changed.previous_spec)
-        _rotate(gate.stable.spec, gate.rotated_secrets)
-        _rotate(changed.previous_spec.task_template, gate.rotated_secrets)
-        gate.stable_digest = revision_digest(changed.previous_spec) if is_previous else b""
-
-
-def _rotate(template: pb.TaskSpec, new_ids: Mapping[str, str]) -> None:
-    for secret in template.container_spec.secrets:
-        secret.secret_id = new_ids.get(secret.secret_id, secret.secret_id)
 
 
 @edit

@@ -201,6 +201,7 @@ def _superfluous(
 ) -> Generator[None, None, list[SlotTasks]]:
     """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest.
 
+    While an update is paused, the slots without the good revision come before all others.
     Replicas with an identity go from the highest down: their peers know them by their numbers.
     """
     if count <= 0:
@@ -208,7 +209,7 @@ def _superfluous(
     if has_identity(s.service.spec.task_template):
         return sorted(slots, key=lambda slot: slot.number)[-count:]
     on_node: dict[str, int] = {}
-    order: list[tuple[bool, int, int, SlotTasks]] = []
+    order: list[tuple[bool, bool, int, int, SlotTasks]] = []
     for slot in sorted(slots, key=lambda slot: slot.number):
         running = [
             t
@@ -218,10 +219,11 @@ def _superfluous(
         nth = 0
         if running:
             nth = on_node[running[0].node_id] = on_node.get(running[0].node_id, 0) + 1
-        order.append((not running, nth, slot.number, slot))
+        is_broken = s.is_paused and not s.is_good(slot.task)
+        order.append((is_broken, not running, nth, slot.number, slot))
         yield
-    order.sort(key=lambda entry: entry[:3], reverse=True)
-    return [entry[3] for entry in order[:count]]
+    order.sort(key=lambda entry: entry[:-1], reverse=True)
+    return [entry[-1] for entry in order[:count]]
 
 
 # ---- global services
@@ -279,8 +281,8 @@ def _slot_of_node(
 
 def _may_run_on(s: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bool:
     endpoint, spec = s.service.spec.endpoint_spec, s.service.spec.task_template
-    if s.is_held_back and not any(is_desired_up(t) and not s.revision.is_outdated(t) for t in tasks):
-        spec = s.service.gate.stable.spec
+    if s.fallback is not None and not any(is_desired_up(t) and not s.revision.is_outdated(t) for t in tasks):
+        spec = s.fallback.spec
     return (
         node.status.state != pb.NODE_STATE_DOWN
         and not is_drained(node, endpoint)

@@ -16,8 +16,9 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, restart
-from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
 from swarmlet.manager.orchestrator.dependencies import note_wait
+from swarmlet.manager.orchestrator.last_good import fallback_model
 from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
 from swarmlet.manager.orchestrator.tasks import (
@@ -43,8 +44,6 @@ from swarmlet.store.volumes import claimed_keys
 
 STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
-DEPENDENCY_POLL = timedelta(seconds=0.5)
-"""No stored change tells when the node of a dependency has reported."""
 
 
 def plan_slot(s: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
@@ -113,7 +112,7 @@ def _waits_for_dependency(s: PlanContext, task: pb.Task, plan: ReconcilePlan) ->
     if task.awaited_service != s.awaited_service:
         plan.edits.append(note_wait(task.id, s.awaited_service))
     if s.awaited_service:
-        plan.requeue_at(s.now + DEPENDENCY_POLL)
+        plan.requeue_at(s.now + REPORT_POLL)
     return bool(s.awaited_service)
 
 
@@ -172,7 +171,8 @@ def _follow(
         plan.edits.append(retire(s, ended))
         return
     is_outdated = bool(slot.outdated) and ended is slot.outdated[0]
-    if is_outdated and s.is_rolling:
+    is_spared = is_outdated and s.spares(ended)
+    if is_outdated and s.is_rolling and not is_spared:
         # The rollout replaces it by the new revision at once; nothing is gained by a delay.
         return
     lost_its_node = fit is not NodeFit.FITS or ended.status.state == pb.TASK_STATE_ORPHANED
@@ -195,15 +195,13 @@ def _follow(
     else:
         # Its own delay is not over: its successor waits for the rest.
         restarts, start_after = ended.restarts, time_of(ended.start_after)
-    # Not after a paused rollback: outdated tasks then have the revision that had to be rolled back.
-    keep_revision = is_outdated and s.service.update_status.state == pb.UPDATE_STATE_PAUSED
     plan.edits.append(
         replace(
             s,
             ended,
             start_after=start_after if start_after > s.now else None,
             restarts=restarts,
-            keep_revision=keep_revision,
+            keep_revision=is_spared,
             stop_old=stop_old,
             waits_for=ended.takes_place_of if beside is not None else "",
         )
@@ -252,10 +250,10 @@ def replace(
     """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
 
     With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
-    the moment; so it has while a gate holds that one back, unless it `is_canary`. `waits_for` is the id of
-    the task that has to stop before it starts: see `Task.takes_place_of`. `like` is a task whose revision
-    it gets instead, and `node_id` the node that it must run on. It `ignores_budget` for a user who has
-    asked for this very stop, as for a backup.
+    the moment. So it has while an update is paused, and behind a gate unless it `is_canary`. `waits_for` is
+    the id of the task that has to stop before it starts: see `Task.takes_place_of`. `like` is a task whose
+    revision it gets instead, and `node_id` the node that it must run on. It `ignores_budget` for a user who
+    has asked for this very stop, as for a backup.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
@@ -265,6 +263,12 @@ def replace(
         if is_canary and service.gate != s.service.gate:
             return
         keep_revision = not is_canary and Revision(service, tx.view.nodes.get).is_outdated(current)
+    elif s.service.update_status.state == pb.UPDATE_STATE_PAUSED and s.revision.is_outdated(current):
+        # Not in a paused rollback: outdated tasks then have the revision that had to be rolled back.
+        keep_revision = True
+        if like is None and s.fallback is not None and s.is_good(current):
+            # Unlike the old task, it has the placement rules that were changed during the update.
+            like = numbered_model(s.fallback, service, [current])
     if is_desired_up(old):
         if not is_desired_up(current) or tx.fills(slot_key(current)):
             return
@@ -326,7 +330,8 @@ def fill(
         return
     if run is not None and run not in runs_of(service.job_status):
         return
-    like = stable_for(service, tasks) if is_held_back(service) else None
+    model = s.fallback if service == s.service else fallback_model(tx.view, service)
+    like = None if model is None else numbered_model(model, service, tasks)
     data = s.data if like is None else data_of(like)
     has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(s.view, data))
     task = new_task(
@@ -335,9 +340,9 @@ def fill(
     tx.create(task)
 
 
-def stable_for(service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
-    """The stable revision, numbered so that its task counts as the slot's newest: see `age_order`."""
-    stable = deepcopy(service.gate.stable)
-    newest = max(task.spec_version.index for task in (stable, *earlier))
-    stable.spec_version.index = min(newest, service.spec_version.index - 1)
-    return stable
+def numbered_model(model: pb.Task, service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
+    """Returns the model of an earlier revision, numbered so that its task sorts last: see `age_order`."""
+    numbered = deepcopy(model)
+    newest = max(task.spec_version.index for task in (model, *earlier))
+    numbered.spec_version.index = min(newest, service.spec_version.index - 1)
+    return numbered

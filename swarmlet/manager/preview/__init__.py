@@ -4,8 +4,8 @@
 state, and lets the real scheduler place the new tasks. No rule here predicts where a task goes: a second
 model of the scheduler would differ from it, and each difference would be a loss that nobody is told of.
 
-`losses` judges the data, `replicas` the availability, and `settings` the rest. The protocol calls each
-finding a `Loss`. Front ends ask through `stack.losses`.
+`losses` judges the data, `replicas` and `downtime` the availability, and `settings` the rest. The protocol
+calls each finding a `Loss`. Front ends ask through `stack.losses`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.manager.preview.change import ProposedChange
+from swarmlet.manager.preview.downtime import downtimes
 from swarmlet.manager.preview.losses.comparison import compare
 from swarmlet.manager.preview.losses.leftovers import forgotten_data
 from swarmlet.manager.preview.losses.removed_nodes import claims_of_removed, unused_volumes
@@ -57,6 +58,7 @@ def losses_in_steps(
         *volume_writers(change),
         *forgotten_data(change),
         *opened_paths(view, request),
+        *downtimes(view, request),
     ]
     yield from trial.run()
     for outcome in trial.outcomes:

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.cli.wait.timeout import parse_wait_timeout
-from swarmlet.convergence.convergence import NotConverged
+from swarmlet.convergence.results import NotConverged
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.revision import Revision
 from tests.unit.cli.fakes import NODE_IDS, lines, node, seen, service, task

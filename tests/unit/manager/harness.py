@@ -11,6 +11,7 @@ import ipaddress
 import random
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import ExitStack
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import combinations
@@ -23,9 +24,11 @@ from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_r
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.reconcile import Controller, Edit, Key
 from swarmlet.manager.usage import UsageCache
+from swarmlet.rules import updates
 from swarmlet.rules.constraints import node_matches
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject, T, slot_key
+from swarmlet.store.updates import after_event
 from swarmlet.store.watch import WatchOverflow
 from tests.builders import NOW, a_cluster, make_store
 
@@ -139,19 +142,16 @@ class Cluster:
     def update_service(
         self, name: str = "web", *, image: str = "", replicas: int | None = None, **spec: Any
     ) -> None:
-        """As control does it: a new revision, the old spec remembered, the update status cleared."""
+        """Submits a changed spec to the update state machine, as control does."""
 
         def change(tx: Transaction) -> None:
-            service = pb.Service()
-            service.CopyFrom(self.service(name))
-            service.previous_spec.CopyFrom(service.spec)
-            service.ClearField("update_status")
-            service.spec.MergeFrom(pb.ServiceSpec(**spec))
+            changed = deepcopy(self.service(name).spec)
+            changed.MergeFrom(pb.ServiceSpec(**spec))
             if image:
-                service.spec.task_template.container_spec.image = image
+                changed.task_template.container_spec.image = image
             if replicas is not None:
-                service.spec.mode.replicated.replicas = replicas
-            service.spec_version.index = self.store.applied_index + 1
+                changed.mode.replicated.replicas = replicas
+            service = after_event(tx.view, self.service(name), updates.SpecSubmitted(changed), self.now)
             if is_job(service.spec.mode):
                 begin_run(service.job_status, self.now)
             tx.update(service)

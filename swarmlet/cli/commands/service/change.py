@@ -308,4 +308,9 @@ def _wait(client: Client, services: Sequence[pb.Service], given: Mapping[str, An
     if not given["detach"]:
         from swarmlet.cli.wait.progress import wait_for_services
 
-        wait_for_services(client, services, timeout=given["wait_timeout"], quiet=bool(given.get("quiet")))
+        # Whoever names an image expects it to run, even if a paused update already has it.
+        accepts_pause = given.get("image") is None
+        quiet = bool(given.get("quiet"))
+        wait_for_services(
+            client, services, timeout=given["wait_timeout"], quiet=quiet, accepts_pause=accepts_pause
+        )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import click
@@ -25,7 +24,6 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import INTERRUPTED, CliError
 from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.client.stack_client import cluster_of, result_of
-from swarmlet.client.terminal import one_line
 from swarmlet.client.work import Work
 from swarmlet.compose.convert import Stack
 from swarmlet.rules.volumes import describe_claimed
@@ -38,7 +36,6 @@ from swarmlet.stack.rollback import plan_rollback
 from swarmlet.stack.state import State, read_state
 
 RESOLUTIONS = ("always", "changed", "never")
-_LAST_LINES, _LOGS_SECONDS = 10, 5
 
 
 def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[DeploymentPlan, State]:
@@ -114,7 +111,7 @@ def carry_out(
             waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
         except (CliError, SwarmletError) as error:
             failed = [key for key, each in waiting.services.items() if each.error is not None]
-            lines = [str(error), *(line for key in failed for line in _advice(client, key, state))]
+            lines = [str(error), *(line for key in failed for line in _advice(client, key))]
             command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
             with suppress(CliError, SwarmletError):
                 undo = result_of(plan_rollback(cluster, stack.name, 1, force=True))[0].services
@@ -129,9 +126,8 @@ def carry_out(
             raise
 
 
-def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
-    """Yields what helps with a service that has not come up: a way out of a wait, and its last lines."""
-    version = next((s.spec_version.index for s in state.services.values() if s.id == service_id), 0)
+def _advice(client: Client, service_id: str) -> Iterator[str]:
+    """Yields the remedies for a service whose tasks wait for their data."""
     with suppress(CliError):
         tasks = client.find(pb.Task, pb.Filter(key="service", values=[service_id]))
         awaited = sorted({name for task in tasks if (name := cause_of(task.status).data)})
@@ -142,15 +138,6 @@ def _advice(client: Client, service_id: str, state: State) -> Iterator[str]:
             )
         for name in awaited:
             yield f"`swarmlet volume release {name}` gives that data up; a cache needs pin_volumes: false"
-        failed = [t for t in tasks if t.status.state == pb.TASK_STATE_FAILED and not t.one_off]
-        task = max(failed, key=lambda t: t.created_at.ToNanoseconds(), default=None)
-        if task is not None and task.spec_version.index >= version:
-            options = pb.LogOptions(stdout=True, stderr=True, tail=_LAST_LINES)
-            read = partial(client.control.ServiceLogs, timeout=_LOGS_SECONDS)
-            answers = client.stream(read, lambda: pb.ServiceLogsRequest(reference=task.id, options=options))
-            lines = [line.data[:500].decode(errors="replace") for each in answers for line in each.lines]
-            yield from [f"`swarmlet service logs {task.service_name}` ends with:"] * bool(lines)
-            yield from (f"  | {one_line(line.rstrip())}" for line in lines)
 
 
 class _Terminal:
@@ -181,7 +168,12 @@ class _Terminal:
         wait_for_former_tasks(self._client, self._plan.stack.name, names, timeout, quiet=quiet)
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
-        self._followed[key] = self._waiting.add(service, is_changed=is_changed, must_complete=must_complete)
+        self._followed[key] = self._waiting.add(
+            service,
+            is_changed=is_changed,
+            must_complete=must_complete,
+            accepts_pause=not self._plan.is_deployment,
+        )
 
     def is_up(self, key: str) -> bool:
         return key in self._followed and self._followed[key].is_ready_for_dependents

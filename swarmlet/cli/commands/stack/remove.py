@@ -20,7 +20,7 @@ from swarmlet.client.losses import Warnings, losses_of
 from swarmlet.client.requests import kind_of, stack_filter
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import Work, is_overtaken
-from swarmlet.convergence.convergence import REQUEUE_SECONDS
+from swarmlet.convergence.results import REQUEUE_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.stack.history import removal_order

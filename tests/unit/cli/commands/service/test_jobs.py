@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.convergence.convergence import NotConverged
+from swarmlet.convergence.results import NotConverged
 from tests.builders import NOW
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, lines, node, service, task
 from tests.unit.cli.watched import Watched

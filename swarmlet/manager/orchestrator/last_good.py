@@ -1,0 +1,53 @@
+"""Checks whether a service's last good revision can still run: for a rollback, or during a paused update."""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.control.resources.revisions import (
+    network_names,
+    rejoin_networks,
+    revisions_of,
+    with_present_safeguards,
+)
+from swarmlet.manager.orchestrator.tasks import task_model
+from swarmlet.rules.privileges import spec_refusal
+from swarmlet.rules.revision import is_held_back
+from swarmlet.rules.updates import is_verified, last_good_spec
+from swarmlet.rules.writers import rollback_refusal
+from swarmlet.store.tables import REFERENCES, Tables
+
+
+def fallback_model(view: Tables, service: pb.Service) -> pb.Task | None:
+    """Returns the model for added replicas while the service's current revision must not spread; else None.
+
+    That is the stable revision behind a gate, and the last good revision while an update is paused.
+    """
+    if is_held_back(service):
+        return service.gate.stable
+    if service.update_status.state != pb.UPDATE_STATE_PAUSED or is_verified(service):
+        return None
+    spec, obstacle = prepare_earlier_spec(view, service, last_good_spec(service))
+    return None if obstacle else task_model(view, spec, spec_version=1)
+
+
+def prepare_earlier_spec(
+    view: Tables, service: pb.Service, earlier: pb.ServiceSpec
+) -> tuple[pb.ServiceSpec, str]:
+    """Returns an earlier spec as the service would run it now, and the reason if it cannot run."""
+    spec = with_present_safeguards(earlier, service.spec)
+    obstacle = (
+        rejoin_networks(view, spec, network_names(revisions_of(view, service)))
+        or _missing_reference(view, spec)
+        or spec_refusal(view.cluster(), spec)
+        or rollback_refusal(service.spec, spec)
+    )
+    return spec, obstacle
+
+
+def _missing_reference(view: Tables, spec: pb.ServiceSpec) -> str:
+    """Names an object that the spec refers to and that was removed; empty if there is none."""
+    for kind in REFERENCES:
+        for object_id in view.services.keys(kind, pb.Service(spec=spec)):
+            if view.table_of_kind(kind).get(str(object_id)) is None:
+                return f"{kind} {object_id} was removed"
+    return ""

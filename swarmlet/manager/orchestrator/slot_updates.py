@@ -1,0 +1,163 @@
+"""Reads from the tasks of a slot how far its update is, and which task has failed. `rollout` acts on that."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.restart import is_finally_complete
+from swarmlet.manager.orchestrator.tasks import (
+    CLOCK_SLACK,
+    NodeFit,
+    is_over,
+    time_of,
+    was_assigned,
+)
+from swarmlet.rules.slot_tasks import (
+    Progress,
+    SlotTasks,
+    ended_by_itself,
+    has_failed,
+    reached_running_at,
+)
+from swarmlet.rules.waits import NO_NODE_SECONDS
+
+NO_NODE_MAX = timedelta(seconds=NO_NODE_SECONDS)
+
+
+@dataclass
+class SlotUpdate:
+    """One slot, with its progress in the update."""
+
+    slot: SlotTasks
+    progress: Progress
+    task: pb.Task
+    """The slot's new task, or else the task that the update will replace."""
+    is_replaced: bool = False
+    """Whether it had a task of another revision before."""
+    reached_at: datetime | None = None
+    """When a new task first ran in the slot, or failed to."""
+    failed: pb.Task | None = None
+    """The slot's first task that counts as a failure of this update."""
+    replaced: pb.Task | None = None
+    """The old task, if it still runs although the new one does too."""
+    has_no_capacity: bool = False
+    """Whether no node has room for the slot's task, nor had before the update."""
+    is_tried_again: bool = False
+    """Whether none of its new tasks has run or ended since the update was resumed, but some had before."""
+
+
+def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
+    """Adds to the slot's progress what depends on time: since when it is done, and what has failed."""
+    recent, serving = slot.recent, slot.attempts(context.is_healthy)
+    earlier = [
+        at for t in serving if ended_before_update(context, t) and (at := reached_running_at(t)) is not None
+    ]
+    now = [
+        at
+        for t in serving
+        if not ended_before_update(context, t) and (at := reached_running_at(t)) is not None
+    ]
+    now += (no_node_until(context, t) for t in recent if _has_no_node(context, t))
+    reached = now or earlier
+    failed = next((t for t in recent if is_of_update(context, t) and _has_failed(context, t)), None)
+    if slot.current:
+        new = slot.current[0]
+        if waits_for_node(new) and slot.is_replaced and _had_no_node(context, slot):
+            # There was no room for it before the update either: no reason to hold the update up.
+            return SlotUpdate(slot, Progress.DONE, new, has_no_capacity=True)
+        is_tried_again = slot.is_replaced and bool(earlier) and not now
+        progress = Progress.DONE if reached else slot.progress(context.is_healthy)
+        if is_tried_again and any(map(context.is_up, slot.outdated)):
+            # The earlier attempts have left the old task in place, so the slot is still to be changed.
+            progress = Progress.CHANGING
+        runs = new.status.state == pb.TASK_STATE_RUNNING and context.is_healthy(new)
+        replaced = next((t for t in slot.outdated if runs and context.is_up(t)), None)
+        reached_at = min(reached, default=None)
+        return SlotUpdate(
+            slot, progress, new, slot.is_replaced, reached_at, failed, replaced, is_tried_again=is_tried_again
+        )
+    if recent and ended_by_itself(slot.newest) and _was_tried(context, slot.newest):
+        # Tried, failed and given up: the old task, if there still is one, goes on.
+        return SlotUpdate(slot, Progress.DONE, slot.newest, True, ended_at(slot.newest), failed)
+    if recent and not slot.outdated and context.awaits_first_batch and has_failed(slot.newest):
+        # Its restart policy gave up before the update was resumed. Trying here again costs no good replica.
+        return SlotUpdate(slot, Progress.IDLE, slot.newest)
+    return SlotUpdate(
+        slot, slot.progress(context.is_healthy), slot.outdated[0] if slot.outdated else slot.newest
+    )
+
+
+def _had_no_node(context: PlanContext, slot: SlotTasks) -> bool:
+    """Whether the slot was without a node when the update reached it, and has found none since.
+
+    A slot also counts if its old task was lost with its node before a new one was tried: that node may have
+    been dead already, or may only just have returned.
+    """
+    earlier = slot.tasks[: len(slot.tasks) - len(slot.recent)]
+    old, was_tried = earlier[-1], map(reached_running_at, slot.recent)
+    if old.HasField("node_lost_at") and not is_desired(old) and not any(was_tried):
+        return True
+    if any(map(was_assigned, slot.recent)):
+        return False
+    placed = [task for task in earlier if was_assigned(task) and context.node_fit(task) is not NodeFit.LOST]
+    return not any(task is old or is_desired(task) for task in placed)
+
+
+def is_of_update(context: PlanContext, task: pb.Task) -> bool:
+    """Whether a task that is up to date belongs to the present update.
+
+    Scaling, a label and the like make spec versions of their own, and the update goes on through them.
+    """
+    first = context.service.update_status.first_spec_version or context.service.spec_version.index
+    return context.is_held_back or task.spec_version.index >= first
+
+
+def _was_tried(context: PlanContext, ended: pb.Task) -> bool:
+    """Whether the task ended in this update: what ended before a paused one was resumed does not count."""
+    status = context.service.update_status
+    if not is_of_update(context, ended) or status.state == pb.UPDATE_STATE_NONE:
+        return False
+    began = time_of(status.started_at)
+    # A beginning in the future was written by a clock that has been set back since.
+    return ended_at(ended) >= began or began > context.now + CLOCK_SLACK
+
+
+def _has_failed(context: PlanContext, task: pb.Task) -> bool:
+    """Whether a task of the update counts as one of its failures."""
+    if _has_no_node(context, task):
+        return True
+    if not ended_by_itself(task) or is_finally_complete(task) or is_periodic_run(task):
+        return False
+    if ended_at(task) < time_of(context.service.update_status.started_at):
+        # The user who resumed a paused update knew what had failed before.
+        return False
+    if context.is_held_back or not task.HasField("running_since"):
+        # Canaries are monitored for as long as the update is held.
+        return True
+    if task.status.state == pb.TASK_STATE_FAILED and context.counts_all_crashes:
+        return True
+    return ended_at(task) - time_of(task.running_since) <= context.monitor
+
+
+def ended_before_update(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task had ended when the update began, or was resumed."""
+    return is_terminal(task.status.state) and ended_at(task) < time_of(
+        context.service.update_status.started_at
+    )
+
+
+def _has_no_node(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the new task has waited long enough for a node, or for an address."""
+    return waits_for_node(task) and is_over(no_node_until(context, task), NO_NODE_MAX, context.now)
+
+
+def waits_for_node(task: pb.Task) -> bool:
+    return task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
+
+
+def no_node_until(context: PlanContext, task: pb.Task) -> datetime:
+    return max(time_of(task.created_at), time_of(context.service.update_status.started_at)) + NO_NODE_MAX

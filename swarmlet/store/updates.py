@@ -1,0 +1,42 @@
+"""Runs the update state machine (`rules.updates`) for a service that is about to be stored."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.features import CAUSES_LEVEL, LAST_GOOD_LEVEL
+from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import is_desired_up
+from swarmlet.rules import updates
+from swarmlet.rules.revision import Revision
+from swarmlet.store.following import note_replacement, note_rollback
+from swarmlet.store.tables import Tables
+
+
+def after_event(view: Tables, current: pb.Service, event: updates.Event, now: datetime) -> pb.Service:
+    """Returns the service after the event, without the fields that an older leader would not maintain."""
+    is_submitted = isinstance(event, updates.SpecSubmitted)
+    if isinstance(event, updates.SpecSubmitted) and event.spec != current.spec and _is_due(view, current):
+        # The result must not depend on whether the orchestrator has already seen the last change.
+        current = updates.transition(current, updates.Started(), now)
+    service = updates.transition(current, event, now)
+    if service.spec != current.spec:
+        if not isinstance(event, updates.TaskFailed):
+            note_replacement(service, current.spec)
+        if not is_submitted:
+            note_rollback(service, current.spec)
+    if view.feature_level < LAST_GOOD_LEVEL:
+        service.ClearField("last_good")
+    if view.feature_level < CAUSES_LEVEL and service.update_status.cannot_roll_back:
+        service.update_status.cannot_roll_back = False
+    return service
+
+
+def _is_due(view: Tables, service: pb.Service) -> bool:
+    """Whether the orchestrator is about to start an update of the service."""
+    is_new = service.update_status.state == pb.UPDATE_STATE_NONE and service.HasField("previous_spec")
+    if not is_new or is_job(service.spec.mode):
+        return False
+    tasks = filter(is_desired_up, view.tasks.find("service", service.id))
+    return any(map(Revision(service, view.nodes.get).is_outdated, tasks))
