@@ -89,6 +89,16 @@ def has_been_ready(task: pb.Task) -> bool:
     return has_run(task) and not task.status.not_ready.is_starting
 
 
+def awaits_ports(task: pb.Task) -> bool:
+    """Whether the task is in the state Running, and has not been ready yet."""
+    return task.status.state == pb.TASK_STATE_RUNNING and task.status.not_ready.is_starting
+
+
+def is_starting(task: pb.Task) -> bool:
+    """Whether the task has neither ended nor been ready yet."""
+    return task.status.state < pb.TASK_STATE_RUNNING or awaits_ports(task)
+
+
 def ready_since(task: pb.Task) -> Timestamp:
     """Returns when a task that `has_been_ready` first became so, by the managers' clock."""
     return task.ready_since if task.HasField("ready_since") else task.running_since

@@ -19,7 +19,7 @@ from enum import Enum, auto
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import has_completed, is_desired_up, is_running, is_terminal
+from swarmlet.api.taskstate import has_completed, is_desired_up, is_ready, is_running, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.orchestrator.tasks import (
@@ -85,7 +85,7 @@ def _return_of(node: pb.Node) -> object:
 
 
 def _stand_in_progress(task: pb.Task) -> object:
-    return _may_have_run(task), is_running(task), has_completed(task)
+    return _may_have_run(task), is_ready(task), has_completed(task)
 
 
 def _plan_service(s: PlanContext, plan: ReconcilePlan) -> Iterator[Edit | None]:
@@ -125,7 +125,8 @@ def _judge(s: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
         return _Verdict.WAIT
     # A task that is still starting, or unhealthy, does not displace a stand-in that serves already.
     is_unfit = task.status.state < pb.TASK_STATE_RUNNING or bool(task.status.health_error)
-    is_behind = task.evicted or (is_unfit and any(map(is_running, later)))
+    is_less_ready = task.status.HasField("not_ready") and any(map(is_ready, later))
+    is_behind = task.evicted or is_less_ready or (is_unfit and any(map(is_running, later)))
     return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
 
 
@@ -163,7 +164,7 @@ def _is_superseded(
     if started and any(why_no_stand_in(s.view, each) for each in (task, *started)):
         return True
     # Without data, a healthy stand-in keeps the place only after the window. A failing one never does.
-    if not any(is_running(other) and s.is_healthy(other) for other in started):
+    if not any(is_ready(other) and s.is_healthy(other) for other in started):
         return False
     window_end = s.clock.time_of(task, task.node_lost_at) + RETURN_WINDOW
     if is_over(window_end, RETURN_WINDOW, s.now):

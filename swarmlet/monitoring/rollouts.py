@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.api.taskstate import is_desired, is_running
+from swarmlet.api.taskstate import is_desired, is_ready
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait, failed_tasks, since_of
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.revision import Revision
@@ -131,7 +131,7 @@ class Rollouts:
         return {
             "old": len(old),
             "new": len(new),
-            "healthy": sum(map(is_running, new)),
+            "healthy": sum(map(is_ready, new)),
             "failed": sum(since_of(task) >= started for task in failed),
             "waits": list(_waits(service, spec, new, waits, progress)),
         }

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import in_state_since
+from swarmlet.api.taskstate import in_state_since, is_running
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
@@ -22,6 +22,7 @@ from swarmlet.rules.backups.coverage import data_volumes
 from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.departure import down_cause, is_silent
+from swarmlet.rules.readiness import stall_seconds
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.volumes import describe_mark, volume_names
@@ -218,6 +219,14 @@ def task_row(task: pb.Task) -> Row:
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
     }
+    if is_running(task) and status.HasField("not_ready"):
+        row["notReady"] = {
+            "reason": status.not_ready.reason,
+            "since": seconds(in_state_since(task) if status.not_ready.is_starting else task.updated_at),
+            "graceSeconds": stall_seconds(task)
+            if status.not_ready.is_starting and not status.not_ready.is_overdue
+            else 0,
+        }
     if task.left_volumes_on:
         row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])
     if task.HasField("job_iteration"):

@@ -230,7 +230,7 @@ class ViewModel:
             found = None
         elif service["iteration"] is None:
             found = problems.service_problem(service, health, now, self._rollouts.waits(service_id))
-            found = with_closed_ports(found, service, tasks)
+            found = with_closed_ports(found, service, tasks, now)
         else:
             found = job_problem(service, health, slots, now)
         before = self._service_problems.pop(service_id, None)

@@ -19,7 +19,7 @@ import structlog
 from swarmlet.agent.agent import Agent
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.taskstate import is_to_run
+from swarmlet.api.taskstate import is_starting, is_to_run
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.rules.slot_tasks import age_order
 
@@ -124,7 +124,7 @@ async def _evacuate(swarm: SwarmNode) -> None:
 
 
 def _replacements_start(view: Tables, node_id: str) -> bool:
-    """Whether a task of this node has a first successor that is still on its way to running."""
+    """Whether a task of this node has a first successor that is still on its way to being ready."""
     for old in view.tasks.find("node", node_id):
         if not old.slot or old.one_off:
             continue
@@ -141,7 +141,7 @@ def _replacements_start(view: Tables, node_id: str) -> bool:
 
 def _is_starting(task: pb.Task) -> bool:
     has_no_node = task.status.state <= pb.TASK_STATE_PENDING and bool(task.status.err)
-    return is_to_run(task.desired_state) and task.status.state < pb.TASK_STATE_RUNNING and not has_no_node
+    return is_to_run(task.desired_state) and is_starting(task) and not has_no_node
 
 
 async def _step_down(manager: Manager) -> None:

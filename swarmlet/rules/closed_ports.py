@@ -23,6 +23,16 @@ def describe_stalled(ports: Collection[int]) -> str:
     return f"the task listens on {_named(ports)}, but does not accept connections"
 
 
+def summarize_not_ready(status: pb.TaskStatus) -> str:
+    """Returns a text for a narrow column, such as "awaits 80, has 127.0.0.1:80"."""
+    closed = status.closed_ports
+    if not closed.ports:
+        return f"not accepting on {_named(status.not_ready.stalled_ports)}"
+    if not closed.listening:
+        return f"awaits {_named(closed.ports)}"
+    return f"awaits {','.join(map(str, closed.ports))}, has {','.join(closed.listening)}"
+
+
 def describe_abandoned(observed: pb.ObservedPorts) -> str:
     """Describes a task that counts as ready although it has not opened a port that other tasks called."""
     listening = _named(observed.listening) if observed.listening else "no port"

@@ -40,6 +40,11 @@ def start_period_seconds(task: pb.Task) -> float:
     return task.spec.container_spec.healthcheck.start_period_ns / 1e9
 
 
+def stall_seconds(task: pb.Task) -> float:
+    """Returns how long a new task may await its ports before that is listed as a problem."""
+    return max(STALL_SECONDS, start_period_seconds(task))
+
+
 def route_timeout_seconds(task: pb.Task) -> float:
     """Returns how long the task may take to listen on its routed ports before it is stopped."""
     start_period = start_period_seconds(task)

@@ -13,12 +13,16 @@ from functools import cached_property
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import (
+    awaits_ports,
     ended_at,
+    has_been_ready,
     has_completed,
     is_desired,
     is_desired_up,
     is_periodic_run,
     is_running,
+    is_starting,
+    ready_since,
 )
 from swarmlet.rules.stop_settings import grace_period_ns
 
@@ -51,7 +55,7 @@ class Progress(Enum):
     IDLE = auto()
     """Of another revision, and nothing in it serves."""
     CHANGING = auto()
-    """Its new task has not run yet."""
+    """Its new task has not been ready yet."""
     DONE = auto()
 
 
@@ -167,7 +171,8 @@ class SlotTasks:
             return Progress.CHANGING if is_changing else Progress.DONE
         if not self.outdated:
             return Progress.DONE if self.recent else Progress.IDLE
-        serves = is_running(self.outdated[0]) and is_healthy(self.outdated[0])
+        old = self.outdated[0]
+        serves = is_running(old) and not awaits_ports(old) and is_healthy(old)
         return Progress.OUTDATED if serves else Progress.IDLE
 
 
@@ -196,8 +201,8 @@ def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
 
 
 def is_awaited(task: pb.Task) -> bool:
-    """Whether the task is wanted, and does not run yet."""
-    return is_desired(task) and task.status.state < pb.TASK_STATE_RUNNING
+    """Whether the task is wanted, and has not been ready yet."""
+    return is_desired(task) and is_starting(task)
 
 
 def is_done(task: pb.Task) -> bool:
@@ -232,14 +237,16 @@ def is_attempt(task: pb.Task) -> bool:
 
 
 def reached_running_at(task: pb.Task) -> datetime | None:
-    """Returns when the task first ran, or ended by itself without having run; else None.
+    """Returns when the task was first ready, or failed to become so; else None.
 
-    A task that was stopped before it ran, as by a drain, has shown nothing about its revision.
+    A task that was stopped before it was ready, as by a drain, has shown nothing about its revision.
     """
     if task.status.state < pb.TASK_STATE_RUNNING:
         return None
-    if task.HasField("running_since"):
-        return task.running_since.ToDatetime(UTC)
+    if awaits_ports(task):
+        return task.updated_at.ToDatetime(UTC) if task.status.not_ready.is_overdue else None
+    if task.HasField("running_since") and has_been_ready(task):
+        return ready_since(task).ToDatetime(UTC)
     return ended_at(task) if task.status.state == pb.TASK_STATE_RUNNING or ended_by_itself(task) else None
 
 

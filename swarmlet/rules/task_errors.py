@@ -33,7 +33,7 @@ def name_with_node(name: str, failed: pb.Task | None, node_of: Callable[[str], p
 def state_of(task: pb.Task) -> str:
     """The task's current step, while nothing is wrong with it."""
     word = word_of(pb.TaskState, task.status.state)
-    reported = task.status.wait_reason or task.status.message
+    reported = task.status.wait_reason or task.status.not_ready.reason or task.status.message
     return f"{word} ({reported})" if reported and reported not in (word, "started", "prepared") else word
 
 

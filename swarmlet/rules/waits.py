@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.api.taskstate import awaits_ports, in_state_since, is_desired_up, is_occupying
+from swarmlet.rules import readiness
 from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.slot_tasks import Key, is_awaited, slot_of
 
@@ -50,7 +51,7 @@ def stopping_tasks(tasks: Iterable[pb.Task]) -> Stopping:
 
 
 def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -> Wait | None:
-    """Returns what the task waits for; None unless it should run and does not yet."""
+    """Returns what the task waits for; None unless it should run and has not been ready yet."""
     status = task.status
     if not is_awaited(task):
         return None
@@ -59,6 +60,9 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
             return Wait("has no node yet", is_routine=True)
         return Wait(f"has no node yet: {status.err}", stalled_at=task.created_at.seconds + NO_NODE_SECONDS)
     host, stalled_at = hostname(task.node_id), status.timestamp.seconds + STALL_SECONDS
+    if awaits_ports(task):
+        stalled_at = in_state_since(task).seconds + readiness.stall_seconds(task)
+        return Wait(f"is not ready: {status.not_ready.reason}", host, stalled_at=stalled_at)
     if status.wait_reason:
         return Wait(status.wait_reason, host, stalled_at=stalled_at)
     if status.state == pb.TASK_STATE_STARTING:

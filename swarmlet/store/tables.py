@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
-from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.taskstate import is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.budget import budget_group
 from swarmlet.rules.project_files import is_folder
@@ -288,7 +288,7 @@ class Tables:
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],
                 "unhealthy": lambda t: [t.service_id] if t.status.health_error else [],
-                "moving": lambda t: [True] if t.moves_from and t.status.state < pb.TASK_STATE_RUNNING else [],
+                "moving": lambda t: [True] if t.moves_from and is_starting(t) else [],
             },
             followed=["node"],
         )

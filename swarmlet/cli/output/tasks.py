@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.taskstate import in_state_since, is_desired, is_terminal, place_of
+from swarmlet.api.taskstate import in_state_since, is_desired, is_running, is_terminal, place_of
 from swarmlet.cli.output.formatting import pretty_word, write_rows
 from swarmlet.cli.values import (
     ellipsis,
@@ -20,6 +20,7 @@ from swarmlet.cli.values import (
     short_id,
 )
 from swarmlet.client.client import Client
+from swarmlet.rules.closed_ports import summarize_not_ready
 from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
 
 if TYPE_CHECKING:
@@ -116,6 +117,9 @@ def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime, stopping
     wait_reason = "" if is_terminal(task.status.state) else task.status.wait_reason
     if (wait := wait_of(task, stopping, names.node)) and wait.hostname and not wait.is_routine:
         wait_reason = wait.cause
+    if is_running(task) and task.status.HasField("not_ready"):
+        reason = f"not ready: {task.status.not_ready.reason}"
+        wait_reason = summarize_not_ready(task.status) if truncate else reason
     error = "; ".join(filter(None, (task.status.err, wait_reason)))
     error = error or ("waits for its backup" if is_stopped else _why_it_waits(task, now))
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error

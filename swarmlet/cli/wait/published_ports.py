@@ -23,7 +23,7 @@ PUBLISHED_TIMEOUT_SECONDS = 15.0
 LISTENING_TIMEOUT_SECONDS = 5.0
 """How long tasks may take to listen on the target port, once all run."""
 STARTING_TIMEOUT_SECONDS = 30.0
-"""The same for a project's service without a health check, while it listens on none of its ports."""
+"""The same for a new or a project's service without a health check, while it listens on none of its ports."""
 ROUTER_TIMEOUT_SECONDS = 120.0
 """How long the router may take to start; nodes may have to pull its image."""
 ROUTER_RETRY_SECONDS = 40.0
@@ -47,14 +47,16 @@ class PortWaiter:
     """The answers of all nodes for one service, collected in a thread of its own.
 
     `running_seconds` is how long all tasks have been running: time in which they could start to listen.
-    With `awaits_start`, a program that does not listen yet gets more time.
+    With `awaits_start`, and in a first deployment, a program that does not listen yet gets more time.
     """
 
     def __init__(
         self, client: Client, service: pb.Service, running_seconds: float, *, awaits_start: bool = False
     ) -> None:
         check = service.spec.task_template.container_spec.healthcheck.test
-        self._awaits_start = awaits_start and check[:1] in ([], ["NONE"])
+        is_first = not (service.HasField("previous_spec") or service.update_status.state)
+        has_check = check[:1] not in ([], ["NONE"])
+        self._awaits_start = (awaits_start or is_first) and not (has_check or service.spec.no_port_check)
         self.is_starting = False
         """Whether the program is waited for, since it listens on none of its ports."""
         self.missing = ""

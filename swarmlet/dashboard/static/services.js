@@ -96,7 +96,7 @@ const exitOf = ({ exit }) => SIGNALS[exit] ?? "";
 
 function Reason({ task }) {
   const exit = FAILED.has(task.state) && /non-zero exit \(\d+\)$/.test(task.error) && exitOf(task);
-  const text = [task.error, exit].filter(Boolean).join(" · ");
+  const text = [task.error, exit, task.notReady && `not ready: ${task.notReady.reason}`].filter(Boolean).join(" · ");
   return text && html`<p class="reason">${text}</p>`;
 }
 

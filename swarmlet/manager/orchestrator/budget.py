@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.api.taskstate import is_desired, is_running, is_terminal
+from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_running, is_terminal, ready_since
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan, edit
@@ -112,6 +112,9 @@ class Budget:
     def _why_wait(self, task: pb.Task) -> pb.BudgetWait | None:
         if not self.is_set or not is_running(task) or _is_lost(self._view, task):
             return None
+        if awaits_ports(task):
+            # Like a task that has not passed its health check yet, it has never counted.
+            return None
         others = self.missing_besides([slot_key(task)])
         if len(others) < self.limit:
             return self._why_unsure(task)
@@ -170,9 +173,13 @@ class Budget:
         """Returns None if one of a slot's tasks counts."""
         monitor = nanoseconds(monitor_ns)
         running = [task for task in tasks if is_running(task) and self._is_confirmed(task)]
-        starts = (self._clock.time_of(task, task.running_since) for task in running)
+        ready = list(filter(is_ready, running))
+        starts = (self._clock.time_of(task, ready_since(task)) for task in ready)
         if any(is_over(at + monitor, monitor, self._now) for at in starts):
             return None
+        if running and not ready:
+            is_on_time = any(awaits_ports(task) and not task.status.not_ready.is_overdue for task in running)
+            return Missing(f"{name} is ready", _has_failed(tasks) or not is_on_time, True)
         if running:
             return Missing(f"{name} has run for {format_duration(monitor_ns)}", _has_failed(tasks), True)
         desired = list(filter(is_desired, tasks))

@@ -1,6 +1,6 @@
 """Replaces a slot's old task by a new one, while both are desired.
 
-The old one goes on until the new one has run for a moment. If it has to stop before the new one
+The old one goes on until the new one was ready for a moment. If it has to stop before the new one
 starts (`Task.takes_place_of`: `placement.overlap` says so, or the node lacks room for both), it
 goes on until the new one is prepared: an image that cannot be pulled then causes no downtime.
 """
@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_starting, ready_since
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
@@ -22,7 +23,7 @@ from swarmlet.rules.slot_tasks import SlotTasks, age_order, ended_by_itself
 OVERLAP_MAX = timedelta(seconds=10)
 """How long both run, at most, when no other slot waits for its turn in the update."""
 LEAVE_WAIT_MAX = timedelta(minutes=2)
-"""How long a task that has to leave its node serves on until its successor runs elsewhere."""
+"""How long a task that has to leave its node serves on until its successor is ready elsewhere."""
 
 
 def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
@@ -48,9 +49,7 @@ def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
 
 
 def _has_taken_over(s: PlanContext, task: pb.Task) -> bool:
-    return restart.is_finally_complete(task) or (
-        task.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(task)
-    )
+    return restart.is_finally_complete(task) or (not is_starting(task) and s.is_healthy(task))
 
 
 def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
@@ -64,9 +63,9 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePl
         return False
     if not s.is_healthy(new):
         return not is_leaving or _may_leave_later(s, new, plan)
-    if new.status.state == pb.TASK_STATE_RUNNING:
+    if not is_starting(new):
         overlap = max(SETTLE, min(s.monitor, OVERLAP_MAX)) if s.is_updating else SETTLE
-        until = time_of(new.running_since) + overlap
+        until = time_of(ready_since(new)) + overlap
         if is_over(until, overlap, s.now):
             return False
         plan.requeue_at(until)
@@ -115,7 +114,7 @@ def _is_changing(s: PlanContext, slot: SlotTasks) -> bool:
     new = next(iter(slot.current or slot.outdated), None)
     if new is None or any(s.is_up(task) for task in slot.outdated if task is not new):
         return False
-    return bool(new.takes_place_of) and _is_prepared(s, new) and new.status.state < pb.TASK_STATE_RUNNING
+    return bool(new.takes_place_of) and _is_prepared(s, new) and is_starting(new)
 
 
 def may_be_joined(s: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:

@@ -15,7 +15,7 @@ from functools import cache
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
-from swarmlet.api.taskstate import is_desired, is_desired_up
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_starting
 from swarmlet.manager.scheduler.spread import FAILURES_MAX, spread_labels
 from swarmlet.placement.fit import model_task, why_unfit_now
 from swarmlet.placement.node_set import NodeInfo
@@ -214,8 +214,8 @@ class Balance:
 
 
 def is_arriving(task: pb.Task) -> bool:
-    """Whether a move has made the task, and it does not run yet."""
-    return bool(task.moves_from) and is_desired_up(task) and task.status.state < pb.TASK_STATE_RUNNING
+    """Whether a move has made the task, and it has not been ready yet."""
+    return bool(task.moves_from) and is_desired_up(task) and is_starting(task)
 
 
 def _node_of(task: pb.Task) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
+from swarmlet.api.taskstate import awaits_ports, is_desired, is_desired_up, is_running, ready_since
 from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.budget import Budget, Missing, until
 from swarmlet.manager.orchestrator.dependencies import runs_once
@@ -172,7 +172,8 @@ class _Pass:
         """Returns a task that has not come to run in the place of the one that it was to move."""
         for task in replicas.successors:
             age = self._age_of(task)
-            if is_arriving(task) and age > MOVE_TIME_MAX:
+            is_late = task.status.not_ready.is_overdue if awaits_ports(task) else age > MOVE_TIME_MAX
+            if is_arriving(task) and is_late:
                 return task
             # Without a request, the next attempt comes after a while.
             counts = replicas.is_of_request(task) if replicas.is_requested else age < FAILURES_WINDOW
@@ -203,7 +204,7 @@ class _Pass:
         if replicas.is_moving or is_unseen(replicas.service) or self._beyond_budget(replicas.service):
             return False
         arrivals = (
-            self._clock.time_of(task, task.running_since) for task in replicas.tasks if task.moves_from
+            self._clock.time_of(task, ready_since(task)) for task in replicas.tasks if task.moves_from
         )
         return all(is_over(at + PAUSE, PAUSE, self._now) for at in arrivals)
 
@@ -216,8 +217,10 @@ def _has_predecessor(view: Tables, successor: pb.Task) -> bool:
 def _describe_failure(view: Tables, successor: pb.Task) -> str:
     old = view.tasks.get(successor.moves_from) or pb.Task()
     minutes = MOVE_TIME_MAX.total_seconds() / 60
-    cause = successor.status.err or (
-        f"it did not run within {minutes:.0f} minutes" if is_arriving(successor) else "it has ended"
+    cause = (
+        successor.status.err
+        or successor.status.not_ready.reason
+        or (f"it did not run within {minutes:.0f} minutes" if is_arriving(successor) else "it has ended")
     )
     target = view.hostname(successor.node_id or successor.moves_to)
     stays = f", and stays on {view.hostname(old.node_id)}" if is_running(old) else ""

@@ -1,30 +1,66 @@
-"""The problem of a service whose tasks accept no connections at the ports of its routes. Pure."""
+"""The problem of a service whose tasks accept no connections at their expected ports. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import replace
 
-from swarmlet.monitoring.problems.detection import LATE_REASON, WARNING, Problem
+from swarmlet.monitoring.problems.detection import CRITICAL, LATE_REASON, WARNING, Problem
 from swarmlet.monitoring.rows import Row
+from swarmlet.rules.task_errors import format_failures, together
 
 _ADVICE = "Make the program listen on 0.0.0.0, or correct the route's port."
 
 
-def with_closed_ports(found: Problem | None, service: Row, tasks: Iterable[Row]) -> Problem | None:
+def with_closed_ports(
+    found: Problem | None, service: Row, tasks: Collection[Row], now: float
+) -> Problem | None:
     """Adds closed ports to the reason of the service's problem.
 
-    They are a problem of their own only in a task that counts as running: others may be slow starters.
+    Without another problem, running tasks that are not ready are one of their own.
     """
+    not_ready = _not_ready_problem(service, tasks, now)
+    # The news of a past rollback must not hide a present fault.
+    if not_ready is not None and (found is None or found.cause_id.startswith("rollback ")):
+        return not_ready
+    if not_ready is not None and found is not None:
+        lines = [
+            line for line in not_ready.reason.splitlines() if line.partition(": ")[2] not in found.reason
+        ]
+        severity = CRITICAL if not_ready.severity == CRITICAL else found.severity
+        return replace(found, severity=severity, reason="\n".join([found.reason, *lines]).strip())
     closed = [task for task in tasks if "closedPorts" in task and task["desired"] == "running"]
     if found is not None:
         reason = next((task["closedPorts"] for task in closed), "")
         if reason and found.reason == LATE_REASON:
             return replace(found, reason=reason, advice=_ADVICE, cause_id="ports", evidence=None)
         return found if reason in found.reason else replace(found, reason=f"{found.reason}\n{reason}".strip())
-    task = next((task for task in closed if task["state"] == "running"), None)
+    task = next((task for task in closed if task["state"] == "running" and "notReady" not in task), None)
     if task is None:
         return None
     title = f"{service['name']} does not answer at the port of its route"
     reason = task["closedPorts"]
     return Problem(WARNING, "service", service["id"], title, reason, task["since"], _ADVICE, cause_id="ports")
+
+
+def _not_ready_problem(service: Row, tasks: Collection[Row], now: float) -> Problem | None:
+    running = [
+        task for task in tasks if task["state"] == task.get("desired") == "running" and "oneOff" not in task
+    ]
+    unready = [task for task in running if "notReady" in task]
+    late = [task for task in unready if now - task["notReady"]["since"] >= task["notReady"]["graceSeconds"]]
+    if not late:
+        return None
+    name, ready = service["name"], len(running) - len(unready)
+    title = f"{name} has {ready} of {len(running)} ready" if ready else f"{name} no longer answers"
+    reasons = sorted(
+        (f"{name}.{task.get('slot') or task['node']}", task["notReady"]["reason"]) for task in late
+    )
+    advice = (
+        f'See "swarmlet service logs {name}"; "swarmlet service restart {name}" replaces its tasks. '
+        f'If this is intended, as in a standby, run "swarmlet service update --no-port-check {name}".'
+    )
+    since = min(task["notReady"]["since"] for task in late)
+    reason = format_failures(together(reasons))
+    severity = WARNING if ready else CRITICAL
+    return Problem(severity, "service", service["id"], title, reason, since, advice, cause_id="ports")

@@ -119,11 +119,11 @@ class _Progress:
 
     def new_moves(self) -> Iterator[str]:
         """Yields a line for each task that has taken over since the last call."""
-        from swarmlet.api.taskstate import is_running
+        from swarmlet.api.taskstate import is_ready, is_running
 
         for task in self._arriving.values():
             old = self._tasks.get(task.moves_from)
-            if task.id in self.moved or not is_running(task) or (old is not None and is_running(old)):
+            if task.id in self.moved or not is_ready(task) or (old is not None and is_running(old)):
                 continue
             self.moved.add(task.id)
             origin = "" if old is None else f" from {self._hosts.get(old.node_id, old.node_id)}"

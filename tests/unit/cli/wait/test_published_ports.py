@@ -17,8 +17,9 @@ def running(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
 
 
-def create(daemon: FakeDaemon, *findings: pb.NetworkFinding) -> tuple[int, str]:
+def create(daemon: FakeDaemon, *findings: pb.NetworkFinding, no_port_check: bool = True) -> tuple[int, str]:
     published = service(replicas=1)
+    published.spec.no_port_check = no_port_check
     published.endpoint.ports.add(target_port=80, published_port=8080)
     daemon.watch = [seen(published, task(1), snapshot=True)]
     daemon.diagnosis = [pb.DiagnoseNetworksResponse(diagnosis=pb.NetworkDiagnosis(findings=findings))]
@@ -45,6 +46,17 @@ def test_that_no_task_listens_is_told_and_no_failure(daemon: FakeDaemon) -> None
     finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
 
     assert create(daemon, finding, finding) == (0, "Warning: nothing listens; listen\n")
+
+
+def test_a_first_deployment_gets_more_time_to_listen(
+    daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(published_ports, "STARTING_TIMEOUT_SECONDS", 1.0)
+    finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
+
+    status, warning = create(daemon, finding, no_port_check=False)
+
+    assert status == 0 and warning.startswith("Warning: 1 s after its start, nothing listens")
 
 
 def test_what_tasks_ran_before_the_ports_are_asked_was_time_to_listen(
