@@ -75,6 +75,7 @@ nav:
           - how-to/clients.md
   - Reference:
       - reference/services.md
+      - reference/updates.md
       - reference/compose.md
       - reference/compose-commands.md
       - reference/interrupted.md

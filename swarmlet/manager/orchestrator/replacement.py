@@ -38,7 +38,7 @@ def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
     new, *others = slot.current or slot.outdated
     replaced = slot.outdated if slot.current else []
     serving = [t for t in replaced if s.is_up(t)]
-    if slot.current or not s.is_rolling:
+    if slot.current or not s.is_rolling or s.awaits_first_batch:
         # Else the update is about to give the slot its new task: one is enough to serve until then.
         serving += (t for t in (*others, *replaced) if s.serves_while_leaving(t))
     old = next(iter(serving), None)
@@ -64,10 +64,10 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePl
     if not s.is_healthy(new):
         return not is_leaving or _may_leave_later(s, new, plan)
     if not is_starting(new):
-        overlap = max(SETTLE, min(s.monitor, OVERLAP_MAX)) if s.is_updating else SETTLE
+        overlap = max(s.overlap_min, min(s.monitor, OVERLAP_MAX)) if s.is_updating else SETTLE
         until = time_of(ready_since(new)) + overlap
         if is_over(until, overlap, s.now):
-            return False
+            return s.awaits_first_batch and not s.is_confirmed(new, plan)
         plan.requeue_at(until)
         return True
     if is_leaving:
