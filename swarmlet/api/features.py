@@ -87,6 +87,8 @@ Older ones count its age from its start, and would renew one that begins with it
 """
 LAST_GOOD_LEVEL = 9
 """Leaders of this level maintain `Service.last_good`. An older one would let it become stale."""
+MEASURED_MEMORY_LEVEL = 9
+"""Nodes of this level keep the leader's figures of their memory up to date."""
 
 
 class VersionTooOld(FailedPrecondition):

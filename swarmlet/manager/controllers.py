@@ -27,14 +27,14 @@ from swarmlet.manager.volume_claims import VolumeClaims
 
 
 def all_controllers(usage: UsageCache, has_reported: HasReported = assume_reported) -> list[Controller]:
-    """Returns new controllers for one term of leadership. `usage` has the CPU use of tasks."""
+    """Returns new controllers for one term of leadership. `usage` has what the nodes measure."""
     return [
         *(replace(each, has_reported=has_reported) for each in (REPLICATED, GLOBAL, JOBS)),
         Absences(has_reported),
         ReturningTasks(),
         UnhealthyTasks(),
         Allocator(),
-        Scheduler(),
+        Scheduler(memory=usage.memory),
         VolumeClaims(),
         Rebalancer(),
         Autoscaler(usage),

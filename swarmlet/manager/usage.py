@@ -1,6 +1,6 @@
-"""The recent CPU use of tasks, as their nodes report it.
+"""The recent CPU use of tasks and the memory of nodes, as the nodes report them.
 
-Filled by the dispatcher, read by the autoscaler. Not stored: a new leader collects it again.
+Filled by the dispatcher, read by the autoscaler and the scheduler. Not stored: each leader collects anew.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
+from swarmlet.manager.measured_memory import MeasuredMemory
 
 INTERVAL_MAX = timedelta(seconds=15)
 """Between two reports; also the interval for services that do not set one."""
@@ -22,6 +23,7 @@ _Samples = list[tuple[datetime, int]]
 class UsageCache:
     def __init__(self) -> None:
         self._tasks_of: dict[str, dict[str, _Samples]] = {}
+        self.memory = MeasuredMemory()
 
     def note(self, node_id: str, tasks: Iterable[pb.TaskUsage], at: datetime) -> None:
         """Records a node's report; tasks that are not in it any more are forgotten."""

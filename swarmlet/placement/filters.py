@@ -358,7 +358,7 @@ class Pipeline:
 
     def explain(self) -> tuple[str, str]:
         """Why no node was found, as text and as one of REASONS; begins with what excluded most nodes."""
-        refused = [each for each in FILTERS if self._refused[each]]
+        refused = [by for by, _ in self._checks if self._refused[by]]
         if not refused:
             return "no suitable node", NO_NODES
         refused.sort(key=lambda each: -self._refused[each])

@@ -20,6 +20,7 @@ from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
 from swarmlet.placement.generic import ResourcePool, wanted_by
 from swarmlet.rules.broken_paths import Report, cuts
 from swarmlet.rules.departure import restart_grace_seconds, takes_tasks
+from swarmlet.rules.memory import is_oom_error
 from swarmlet.rules.rejections import cause_of
 from swarmlet.store.tables import Tables
 
@@ -71,12 +72,15 @@ class NodeInfo:
         self._host_ports: defaultdict[HostPort, Counter[str]] = defaultdict(Counter)
         self.tasks_by_service: Counter[str] = Counter()
         self.tasks = 0
+        self.booked: Counter[str] = Counter()
+        """By service id: the tasks that this pass adds, except those that take another one's room."""
         self.avoided_by: set[str] = set()
         """Only in a trial: the ids of the services that come here last, unless something leads them here."""
         # By task id.
         self._versions: dict[str, int] = {}
         self._usages: dict[str, Usage] = {}
         self._failures: dict[str, tuple[_Revision, datetime]] = {}
+        self._oom_killed: set[str] = set()
         self._rejected_services: dict[str, str] = {}
         self.update(tasks)
 
@@ -100,11 +104,14 @@ class NodeInfo:
         elif task.status.state in (pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED):
             if not task.one_off:
                 self._failures[task_id] = _revision(task), ended_at(task)
+                if is_oom_error(task.status.err):
+                    self._oom_killed.add(task_id)
             if cause_of(task):
                 self._rejected_services[task_id] = task.service_id
 
     def _remove(self, task_id: str) -> None:
         self._failures.pop(task_id, None)
+        self._oom_killed.discard(task_id)
         self._rejected_services.pop(task_id, None)
         if (usage := self._usages.pop(task_id, None)) is not None:
             self._adjust_reserved(usage, -1)
@@ -113,10 +120,17 @@ class NodeInfo:
         """Books what the task would use here, so that no other task gets it."""
         usage = Usage.of(task, self.generic.choose(wanted_by(task)))
         self._adjust_reserved(usage, 1)
+        if not takes_place_of:
+            self.booked[task.service_id] += 1
         return Reservation(self, task, usage, takes_place_of)
 
     def release(self, reservation: Reservation) -> None:
         self._adjust_reserved(reservation.usage, -1)
+        if not reservation.takes_place_of:
+            service_id = reservation.task.service_id
+            self.booked[service_id] -= 1
+            if not self.booked[service_id]:
+                self.booked.pop(service_id)
 
     @contextmanager
     def without(self, tasks: Iterable[pb.Task]) -> Iterator[None]:
@@ -150,6 +164,13 @@ class NodeInfo:
     def has_rejected(self, service_id: str) -> bool:
         """Whether the node has lacked something for a task of the service: see `rules.rejections`."""
         return service_id in self._rejected_services.values()
+
+    def has_oom_killed(self, service_id: str, now: datetime) -> bool:
+        """Whether a task of the service has run out of memory here lately."""
+        if not self._oom_killed:
+            return False
+        kills = (self._failures[task_id] for task_id in self._oom_killed)
+        return any(killed_id == service_id and now - at < FAILURES_WINDOW for (killed_id, _), at in kills)
 
     def recent_failures(self, task: pb.Task, now: datetime) -> int:
         """How often the task's revision of its service failed here lately."""

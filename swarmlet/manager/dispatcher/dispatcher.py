@@ -27,6 +27,7 @@ import structlog
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
+from swarmlet.api.features import MEASURED_MEMORY_LEVEL
 from swarmlet.api.pb import TaskState
 from swarmlet.ca import rotation
 from swarmlet.manager.dispatcher import transport_switch, validation
@@ -80,7 +81,7 @@ class Dispatcher:
         self.tasks = TaskMetrics()
         self.heartbeat_delay_seconds = Histogram()
         self.usage = UsageCache()
-        """The CPU use of tasks, as agents report it."""
+        """The use of CPU and memory, as agents report it."""
         self.store = store
         self.sessions = Sessions(store)
         self.networks = ShownNetworks(store)
@@ -123,6 +124,7 @@ class Dispatcher:
             self._leads.clear()
             self.draining.clear()
             self.statuses.clear()
+            self.usage.memory.clear()
             for session in self.sessions:
                 # Time-sliced, so that they end before this manager computes anything as a leader again.
                 self.store.time_slicer.soon(partial(session.close, NotLeader()))
@@ -293,6 +295,7 @@ class Dispatcher:
         if node is None:
             self._liveness.removed(node_id)
             self.usage.note(node_id, (), self._now())
+            self.usage.memory.forget(node_id)
             reason: SwarmletError = NotFound(f"node {node_id} was removed from the swarm")
         else:
             reason = Unavailable(f"node {node_id} has been marked Down: {node.status.message}")
@@ -463,6 +466,8 @@ class Dispatcher:
         if self.store.view.nodes.get(node_id) is None:
             raise unknown_node(node_id)
         session = Session(node_id, self, self.sessions, sink, hello=hello, period_seconds=period_seconds)
+        if hello.description.feature_level < MEASURED_MEMORY_LEVEL:
+            self.usage.memory.forget(node_id)
         self.sessions.add(session)
         self.draining.connected(node_id)
         session.begin()
@@ -502,6 +507,9 @@ class Dispatcher:
                 session.applied(message.applied.version)
             case "usage":
                 self.usage.note(session.node_id, validation.valid_usage(message.usage), self._now())
+            case "memory":
+                validation.check_memory_report(message.memory)
+                self.usage.memory.note(session.node_id, message.memory)
             case "description":
                 validation.check_description(message.description)
                 self._descriptions.take(session, message.description)

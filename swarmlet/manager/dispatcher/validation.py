@@ -28,6 +28,7 @@ STATUS_BYTES_MAX = 64 << 10
 LOG_BATCH_BYTES_MAX = 2 << 20
 LOG_SECONDS_MAX = 253_402_300_799
 """The end of the year 9999, as far as times can be written."""
+MEMORY_REPORT_BYTES_MAX = 128 << 10
 NETWORK_REPORT_BYTES_MAX = 1 << 20
 RESPONSE_BYTES_MAX = 2 << 20
 """One message of an answer to a manager's call."""
@@ -67,6 +68,13 @@ def check_response(response: pb.AgentAnswer) -> None:
 def check_network_report(report: pb.NetworkReport) -> None:
     """Raises InvalidArgument if the report is too large."""
     _check_size("a report of networks", report, NETWORK_REPORT_BYTES_MAX)
+
+
+def check_memory_report(report: pb.MemoryReport) -> None:
+    """Raises InvalidArgument if the report is too large, or of a node without memory."""
+    _check_size("a report of memory", report, MEMORY_REPORT_BYTES_MAX)
+    if not report.total_bytes or len(report.tasks) > UPDATES_MAX:
+        raise InvalidArgument(f"a report of memory needs a total, and at most {UPDATES_MAX} tasks")
 
 
 def valid_usage(report: pb.UsageReport) -> list[pb.TaskUsage]:

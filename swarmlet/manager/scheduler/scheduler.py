@@ -7,20 +7,23 @@ The cost of a pass depends on the tasks that wait and the nodes, not on the task
 
 from __future__ import annotations
 
-from collections.abc import Container, Generator, Iterable, Iterator
+from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
 from swarmlet.api.taskcause import set_cause, storable
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
+from swarmlet.manager.measured_memory import MeasuredMemory
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.manager.scheduler.memory import FIRST_REPORTS, RECHECK, MemoryRoom, serving_slots
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
     predecessor_of,
@@ -29,8 +32,9 @@ from swarmlet.manager.scheduler.predecessors import (
 )
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
-from swarmlet.placement.filters import NODE_DOWN, VOLUME, Pipeline, is_inactive_for
+from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
+from swarmlet.rules.memory import NO_ROOM
 from swarmlet.rules.rejections import Rejections
 from swarmlet.rules.storage import is_shared, written_paths
 from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
@@ -51,8 +55,11 @@ CONFIRMED_MESSAGE = "scheduler confirmed task can run on preassigned node"
 class Scheduler:
     name = "scheduler"
 
-    def __init__(self, node_set: NodeSet | None = None) -> None:
+    def __init__(self, node_set: NodeSet | None = None, memory: MeasuredMemory | None = None) -> None:
+        self._memory = MeasuredMemory() if memory is None else memory
+        self._expects_reports = memory is not None
         self._node_set = node_set or NodeSet()
+        self._first_plan_at: datetime | None = None
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
         value = change.current
@@ -83,8 +90,12 @@ class Scheduler:
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         plan = ReconcilePlan()
         waiting = [t for t in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_desired_up(t)]
+        self._first_plan_at = self._first_plan_at or now
+        if self._expects_reports and not is_over(self._first_plan_at + FIRST_REPORTS, FIRST_REPORTS, now):
+            waiting = [task for task in waiting if not _awaits_reports(view, task, plan, now)]
         if waiting:
-            plan.gradual = _place_all(_Pass(view, self._node_set, Bindings(view), plan, now), waiting)
+            room = MemoryRoom(view, self._memory, now)
+            plan.gradual = _place_all(_Pass(view, self._node_set, Bindings(view), room, plan, now), waiting)
         return plan
 
 
@@ -93,6 +104,7 @@ class _Pass:
     view: Tables
     node_set: NodeSet
     bindings: Bindings
+    room: MemoryRoom
     plan: ReconcilePlan
     now: datetime
 
@@ -105,6 +117,14 @@ class _Pass:
             return False
         self.plan.requeue_at(until)
         return True
+
+
+def _awaits_reports(view: Tables, task: pb.Task, plan: ReconcilePlan, now: datetime) -> bool:
+    """Whether the last leader found no room for the task. Without figures, a new one would find some."""
+    if NO_ROOM not in task.status.err or not serving_slots(view, task.service_id):
+        return False
+    plan.requeue_at(now + RECHECK)
+    return True
 
 
 def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
@@ -125,8 +145,27 @@ def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
                 continue
             if not (yield from _place_with_volumes(p, task)):
                 others.append(task)
-        yield from _place(p, others)
+        optional = _may_wait_for_memory(p, others)
+        yield from _place(p, [task for task in others if task.id not in optional], FILTERS)
+        yield from _place(p, [task for task in others if task.id in optional], (*FILTERS, p.room.filter))
         yield None
+
+
+def _may_wait_for_memory(p: _Pass, group: list[pb.Task]) -> set[str]:
+    """Returns the ids of the tasks that had better wait than start on a node without room.
+
+    That needs another replica that serves. A task that can take its predecessor's place never waits.
+    """
+    if not group or group[0].node_id or not p.room.is_judged(group[0]):
+        return set()
+    serving = serving_slots(p.view, group[0].service_id)
+    optional = set()
+    for task in group:
+        if in_place := _in_place(p.view, task, p.node_set):
+            in_place.account.release(in_place)
+        elif serving - {task.slot}:
+            optional.add(task.id)
+    return optional
 
 
 def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
@@ -199,7 +238,13 @@ def _place_moved(p: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
     if binding.keys or binding.node_id or binding.problem or binding.lacks_share(account.node):
         # Data decides.
         return False
-    yield _reserve(p, account.reserve(task), binding)
+    pipeline = Pipeline(task, [p.room.filter])
+    if pipeline.passes(account):
+        yield _reserve(p, account.reserve(task), binding)
+    else:
+        # On any other node the move would be pointless.
+        p.plan.requeue_at(p.now + RECHECK)
+        yield from _set_pending_reason(p, task, pipeline.explain())
     return True
 
 
@@ -224,7 +269,7 @@ def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None,
         if (
             reservation := _in_place(p.view, task, p.node_set, home.node.id)
             if obstacle
-            else home.reserve(task)
+            else _in_place_if_no_room(p, home.reserve(task), home.id)
         ):
             yield _reserve(p, reservation, binding)
             return True
@@ -279,7 +324,17 @@ def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "")
         return account.reserve(task, takes_place_of=old.id) if Pipeline(task).passes(account) else None
 
 
-def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
+def _in_place_if_no_room(p: _Pass, chosen: Reservation, node_id: str = "") -> Reservation:
+    """Prefers the place of the task's predecessor to a node on which the task clearly does not fit."""
+    task, account = chosen.task, chosen.account
+    if task.desired_state != pb.TASK_STATE_READY or not p.room.is_judged(task):
+        return chosen
+    account.release(chosen)
+    in_place = None if p.room.fits(task, account) else _in_place(p.view, task, p.node_set, node_id)
+    return in_place or account.reserve(task)
+
+
+def _place(p: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> Iterator[Edit | None]:
     if not group:
         return
     accounts = p.node_set.accounts
@@ -294,10 +349,11 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
     )
     unmounted = {a.id for a in candidates if first.lacks_share(a.node)} if first.shared_paths else set()
     candidates = [account for account in candidates if account.id not in unmounted]
-    pipeline = Pipeline(group[0])
+    pipeline = Pipeline(group[0], filters)
     replaced = replaced_on_nodes(p.view, group)
     turns = yield from _turns(p, group[0])
-    tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns)
+    memory_rank = partial(p.room.rank, group[0], replaced if group[0].takes_place_of else {})
+    tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns, memory_rank)
     yield from tree.grow(pipeline, p.now)
     for task in group:
         binding = p.bindings.of(task)
@@ -309,6 +365,10 @@ def _place(p: _Pass, group: list[pb.Task]) -> Iterator[Edit | None]:
             reservation = _in_place(p.view, task, p.node_set)
         elif reservation.account.id in turns:
             reservation = _in_place_instead(p, reservation, turns)
+        elif (predecessor_of(p.view, task) or task).node_id not in turns:
+            reservation = _in_place_if_no_room(p, reservation)
+        if reservation is None and p.room.has_refused:
+            p.plan.requeue_at(p.now + RECHECK)
         if reservation is not None and reservation.account.id in unmounted:
             reservation.account.release(reservation)
             reservation = None

@@ -2,9 +2,10 @@
 
 Placement preferences make a tree: each level divides the nodes by the value of a label, and a task goes to
 the branch with the fewest tasks of its service. In a branch it goes to the node with the fewest tasks of the
-service, then the fewest tasks; ties are broken by a hash, always in the same way. Nodes on which the service
-keeps failing come last. Before them come, in turn, those that have rejected what the task asks for, and
-before these the impaired ones: those whose disk is nearly full, and those that the others cannot reach.
+service, then the most room in memory, then the fewest tasks; ties are broken by a hash, always in the same
+way. Nodes on which the service keeps failing come last. Before them come, in turn, those that have rejected
+what the task asks for, and before these the impaired ones: those whose disk is nearly full, and those that
+the others cannot reach.
 
 All nodes are ranked, but the filters see only those that come first: the cost of checks follows the tasks.
 """
@@ -13,10 +14,11 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from datetime import datetime
 
 from swarmlet.api import pb
+from swarmlet.manager.scheduler.memory import MemoryRank
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeInfo, Reservation
 from swarmlet.rules.constraints import node_fact
@@ -29,8 +31,8 @@ FAILURES_MAX = 5
 
 NODES_AT_A_TIME = 100
 
-_Rank = tuple[int, int, bool, int, int, bytes]
-"""Failures, turn after a rejection, whether impaired, tasks of the service, all tasks, tie breaker."""
+_Rank = tuple[int, int, bool, int, MemoryRank, int, bytes]
+"""Failures, turn after a rejection, whether impaired, own tasks, memory, all tasks, tie breaker."""
 
 
 class Branch:
@@ -43,6 +45,7 @@ class Branch:
         preferences: list[str],
         replaced: Mapping[str, int],
         turns: dict[str, int],
+        memory_rank: Callable[[NodeInfo], MemoryRank] = lambda _: MemoryRank(),
     ) -> None:
         """Empty until `grow` has looked at the nodes.
 
@@ -56,6 +59,7 @@ class Branch:
         self._accounts = list(accounts)
         self._replaced = replaced
         self._turns = turns
+        self._memory_rank = memory_rank
         self.tasks = 0
         """Of the service; only counted if there are other branches."""
         if preferences:
@@ -64,7 +68,7 @@ class Branch:
                 groups.setdefault(node_fact(account.node, preferences[0]) or "", []).append(account)
             self._accounts = []
             for _, group in sorted(groups.items()):
-                self._children.append(Branch(task, group, preferences[1:], replaced, turns))
+                self._children.append(Branch(task, group, preferences[1:], replaced, turns, memory_rank))
                 self._children[-1].tasks = sum(map(self._own_tasks, group))
 
     def grow(self, pipeline: Pipeline, now: datetime) -> Iterator[None]:
@@ -111,6 +115,7 @@ class Branch:
             self._turns.get(account.id, 0),
             (account.is_nearly_full or account.is_unreachable) and not self._has_data_on(account),
             self._own_tasks(account),
+            self._memory_rank(account),
             account.tasks - self._replaced.get(account.id, 0),
             account.tie_breaker,
         )

@@ -1,13 +1,17 @@
 """Which of the nodes that can run a task gets it."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.manager.measured_memory import MeasuredMemory
+from swarmlet.manager.scheduler.memory import MemoryRoom
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeInfo
+from swarmlet.store.tables import Tables
 from tests.builders import NOW, a_task
 from tests.unit.manager.plans.nodes import DOWN, host
 from tests.unit.manager.plans.parameters import in_both_orders
@@ -27,9 +31,14 @@ def account(name, own=0, others=0, *, failures=0, zone="", rack="", is_full=Fals
     return NodeInfo(node, tasks)
 
 
-def spread(count, *accounts, over=(), replaced=None):
-    """How many of `count` new tasks each node gets."""
-    tree, pipeline, chosen = Branch(TASK, accounts, list(over), replaced or {}, {}), Pipeline(TASK), Counter()
+def spread(count, *accounts, over=(), replaced=None, free_mib=None):
+    """How many of `count` new tasks each node gets. `free_mib` is what nodes of 1 GiB report."""
+    measured = MeasuredMemory()
+    for name, mib in (free_mib or {}).items():
+        measured.note(name, pb.MemoryReport(total_bytes=1 << 30, available_bytes=mib << 20))
+    memory_rank = partial(MemoryRoom(Tables(), measured, NOW).rank, TASK, {})
+    tree = Branch(TASK, accounts, list(over), replaced or {}, {}, memory_rank)
+    pipeline, chosen = Pipeline(TASK), Counter()
 
     def steps():
         yield from tree.grow(pipeline, NOW)
@@ -124,3 +133,24 @@ def test_a_preference_for_an_unknown_key_is_ignored():
     preferences = [{"spread": {"spread_descriptor": key}} for key in ("nonsense", ZONE)]
 
     assert spread_labels(a_waiting_task(using(preferences=preferences))) == [ZONE]
+
+
+@pytest.mark.parametrize(
+    ("other", "free_mib", "chosen"),
+    [({"others": 3}, 600, "n2"), ({"others": 3}, 50, "n1"), ({"own": 1}, 600, "n1")],
+)
+def test_a_node_is_avoided_after_an_oom_kill_unless_the_other_is_full_or_has_a_replica(
+    other, free_mib, chosen
+):
+    killed = a_task(WEB, state=pb.TASK_STATE_FAILED, node_id="n1")
+    killed.status.err = "task: non-zero exit (137): killed because its node ran out of memory"
+    accounts = NodeInfo(host("n1"), [killed]), account("n2", **other)
+
+    assert spread(1, *accounts, free_mib={"n1": 700, "n2": free_mib}) == {chosen: 1}
+
+
+@pytest.mark.parametrize(("free_mib", "chosen"), [(520, "n1"), (300, "n2")])
+def test_memory_counts_before_the_number_of_tasks_only_where_it_is_short(free_mib, chosen):
+    accounts = account("n1"), account("n2", others=1)
+
+    assert spread(1, *accounts, free_mib={"n1": free_mib, "n2": 900}) == {chosen: 1}

@@ -1,0 +1,121 @@
+"""What measured memory means for one pass of the scheduler: where a task has room, and whether it may wait.
+
+A task is expected to become as large as its service's median replica. A node without figures has room.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from datetime import datetime, timedelta
+from functools import cache, partial
+from typing import Final, NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_ready
+from swarmlet.manager.measured_memory import MeasuredMemory
+from swarmlet.placement.filters import Check, Filter
+from swarmlet.placement.node_set import NodeInfo
+from swarmlet.rules.memory import NO_ROOM, nearly_full_bytes
+from swarmlet.store.tables import Tables
+
+RECHECK: Final = timedelta(seconds=5)
+"""How often a waiting task is planned again: no stored change says that a node has room."""
+FIRST_REPORTS: Final = timedelta(seconds=15)
+"""How long the nodes may take to send their figures to a new leader."""
+CLEARLY_SHARE: Final = 0.9
+"""A task clearly does not fit where less than this share of its size is available."""
+PLENTY_BYTES: Final = 4 << 30
+"""Nodes that keep this much, or half of their memory, are equally good."""
+STEPS: Final = 4
+"""Fuller nodes are ranked in so few steps that the number of tasks still decides among similar ones."""
+NOMINAL_BYTES: Final = 32 << 20
+"""What each unmeasured task adds in the ranking, so that many of unknown size do not all go to one node."""
+
+
+class MemoryRank(NamedTuple):
+    """How well a node suits a task; lower is better."""
+
+    becomes_nearly_full: bool = False
+    has_oom_killed: bool = False
+    shortage: int = 0
+
+
+_ROOMY: Final = MemoryRank()
+
+
+class MemoryRoom:
+    def __init__(self, view: Tables, measured: MeasuredMemory, now: datetime) -> None:
+        self._now = now
+        self._view = view
+        self._measured = measured
+        self._typical_bytes = cache(partial(measured.typical_bytes, view))
+        self.filter = Filter("resources", f"{NO_ROOM} on {{}}", self._check_for)
+        self.has_refused = False
+        """Whether the filter has turned a node away."""
+
+    def is_judged(self, task: pb.Task) -> bool:
+        """Whether measurements may deny the task a node. A reservation is the user's word on its size."""
+        is_exempt = task.spec.resources.reservations.memory_bytes or task.HasField("job_iteration")
+        return not is_exempt and self._expected_bytes(task) > 0
+
+    def fits(self, task: pb.Task, account: NodeInfo) -> bool:
+        """False only if the task clearly does not fit beside the node's tasks."""
+        if not self.is_judged(task):
+            return True
+        return self._available_bytes(account) >= CLEARLY_SHARE * self._expected_bytes(task)
+
+    def rank(self, task: pb.Task, stopping: Mapping[str, int], account: NodeInfo) -> MemoryRank:
+        """Ranks a node. `stopping` counts, by node, the service's tasks that stop before this one starts."""
+        has_oom_killed = account.has_oom_killed(task.service_id, self._now)
+        node = self._measured.of_node(self._view, account.id)
+        if node is None:
+            return MemoryRank(has_oom_killed=True) if has_oom_killed else _ROOMY
+        size = self._expected_bytes(task)
+        left = self._available_bytes(account) + (stopping.get(account.id, 0) - 1) * size
+        nominal = NOMINAL_BYTES * (node.unmeasured_tasks + account.booked.total())
+        plenty = min(node.total_bytes / 2, PLENTY_BYTES)
+        step = math.floor(STEPS * (1 - (left - nominal) / plenty))
+        return MemoryRank(left < nearly_full_bytes(node.total_bytes), has_oom_killed, max(0, step))
+
+    def _expected_bytes(self, task: pb.Task) -> int:
+        if not self._measured or task.one_off:
+            return 0
+        resources = task.spec.resources
+        size = self._typical_bytes(task.service_id) or resources.reservations.memory_bytes
+        return min(size, resources.limits.memory_bytes or size)
+
+    def _available_bytes(self, account: NodeInfo) -> float:
+        """Returns what is left once the node's new tasks have grown to their typical sizes."""
+        node = self._measured.of_node(self._view, account.id)
+        if node is None:
+            return math.inf
+        growth = sum(
+            max(0, count * self._typical_bytes(service_id) - node.new_bytes[service_id])
+            for service_id, count in node.new_tasks.items()
+        )
+        booked = sum(count * self._typical_bytes(service_id) for service_id, count in account.booked.items())
+        return node.available_bytes - growth - booked
+
+    def _check_for(self, task: pb.Task) -> Check:
+        def check(account: NodeInfo) -> Collection[str]:
+            if self.fits(task, account):
+                return ()
+            self.has_refused = True
+            # Without a figure: the message is stored, and must not change with every measurement.
+            return ["it needs as much as its running replicas use"]
+
+        return check
+
+
+def serving_slots(view: Tables, service_id: str) -> set[int]:
+    """Returns up to two slots whose tasks serve, which shows whether any but a given slot does."""
+    slots = set()
+    for task in view.tasks.find("service", service_id):
+        node = view.nodes.get(task.node_id)
+        is_node_up = node is not None and node.status.state == pb.NODE_STATE_READY
+        if is_node_up and task.desired_state == pb.TASK_STATE_RUNNING and is_ready(task):
+            slots.add(task.slot)
+        if len(slots) > 1:
+            break
+    return slots

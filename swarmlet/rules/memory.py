@@ -1,0 +1,33 @@
+"""When a node's memory is nearly full, and the errors of tasks that the kernel has killed for lack of it."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from swarmlet.api import pb
+
+OUT_OF_MEMORY: Final = "killed because it ran out of memory"
+PROBABLY_OUT_OF_MEMORY: Final = "killed, probably because it ran out of memory"
+NODE_OUT_OF_MEMORY: Final = "killed because its node ran out of memory"
+PROBABLY_NODE_OUT_OF_MEMORY: Final = "killed, probably because its node ran out of memory"
+NO_ROOM: Final = "not enough free memory"
+"""In the error of a task that waits because of measured memory."""
+
+_CAUSES: Final = (OUT_OF_MEMORY, PROBABLY_OUT_OF_MEMORY, NODE_OUT_OF_MEMORY, PROBABLY_NODE_OUT_OF_MEMORY)
+_OOM_ERROR: Final = re.compile(rf"task: non-zero exit \(\d+\): ({'|'.join(_CAUSES)})")
+
+
+def is_oom_error(error: str) -> bool:
+    """Whether a task's error says that an OOM kill has ended it. Nodes of all releases use these words."""
+    return _OOM_ERROR.match(error) is not None
+
+
+def oom_kill_count(task: pb.Task) -> int:
+    """Returns how many of the task's processes are known to have been killed for lack of memory."""
+    return task.status.container_status.oom_kills.count or int(is_oom_error(task.status.err))
+
+
+def nearly_full_bytes(total_bytes: int) -> int:
+    """Returns the available memory below which a node of this size is nearly full."""
+    return min(total_bytes // 10, 1 << 30)
