@@ -21,6 +21,7 @@ from swarmlet.network.table import EndpointTable
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
 from swarmlet.runtime.container_state import raise_for_exit
+from swarmlet.runtime.kernel_memory import MemorySample
 from swarmlet.runtime.process.execution import NEWS, Attachment
 
 _KILLED_EXIT_CODE = 137
@@ -43,6 +44,7 @@ class Behaviour:
     exit_code: int = 0
     stop_seconds: float = 0.0
     """From the stop signal to the end; a longer one than the grace period is killed then."""
+    memory_bytes: int = 0
     log_lines: tuple[str, ...] = ()
     """Written to stdout when the task starts."""
 
@@ -147,6 +149,10 @@ class SimulatedRuntime:
     async def disk_usage(self) -> Sequence[pb.DiskUsageKind]:
         running = len(self.running_task_ids())
         return [pb.DiskUsageKind(type="Containers", total=len(self._tasks), active=running)]
+
+    async def measure_memory(self) -> MemorySample:
+        used = {task_id: task.behaviour.memory_bytes for task_id, task in self._tasks.items() if task.running}
+        return MemorySample(self.memory_bytes, max(0, self.memory_bytes - sum(used.values())), used)
 
     async def disk_space(self) -> pb.Disk | None:
         return None

@@ -19,6 +19,7 @@ from swarmlet.agent.clock_reports import ClockReports
 from swarmlet.agent.diagnostics import NetworkDiagnostics
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.logs import LogPublisher
+from swarmlet.agent.memory import MeasureMemory, MemoryMonitor
 from swarmlet.agent.readiness import NotReady, Readiness
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.request_handler import RequestHandler
@@ -77,6 +78,7 @@ class Agent:
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
         probe_paths: Probe | None = None,
+        measure_memory: MeasureMemory | None = None,
         is_reboot_required: Callable[[], bool] = lambda: False,
         certificate_dates: Callable[[], tuple[datetime, datetime]] | None = None,
     ) -> None:
@@ -119,6 +121,8 @@ class Agent:
         self.report_copy = self._readiness.report_copy
         self._meter = UsageMeter(self._worker)
         self._history = UsageHistory(self._worker)
+        self._memory = MemoryMonitor(self._worker, self.describe_again)
+        self._measure_memory = measure_memory
         self._ending_calls = TaskSet()
         self._description = pb.NodeDescription()
         self._describe_again = asyncio.Event()
@@ -150,6 +154,8 @@ class Agent:
         try:
             await self._start_worker()
             background.begin(self._history.run())
+            if self._measure_memory is not None:
+                background.begin(self._memory.run(self._measure_memory))
             if self._probe_paths is not None:
                 probing = self._reachability.run(
                     self._probe_paths,
@@ -319,6 +325,7 @@ class Agent:
                 self._send_reports(session),
                 self._send_descriptions(session),
                 self._send_usage(session),
+                self._send_memory(session),
             )
             for work in ended:
                 work.result()
@@ -452,6 +459,9 @@ class Agent:
         while True:
             await session.send(pb.AgentMessage(usage=await self._meter.next()))
 
+    async def _send_memory(self, session: LinkSession) -> None:
+        await self._memory.send_reports(lambda report: session.send(pb.AgentMessage(memory=report)))
+
     async def _send_descriptions(self, session: LinkSession) -> None:
         while True:
             with suppress(TimeoutError):
@@ -480,6 +490,7 @@ class Agent:
             del description.guests[:]
             description.guests.extend(await self._guests())
         self._describe_network(description)
+        self._memory.describe(description)
         del description.broken_paths[:]
         description.broken_paths.extend(self._reachability.broken_paths)
         description.reboot_required = self._is_reboot_required()

@@ -158,6 +158,11 @@ class TaskMachine:
 
         await first_of(retry_until_done("check", self.task.id, ask), self.reached(pb.TASK_STATE_COMPLETE))
 
+    def report_oom_kills(self, kills: pb.OomKills) -> None:
+        status = deepcopy(self.status)
+        status.container_status.oom_kills.CopyFrom(kills)
+        self._publish(status)
+
     async def _run(self) -> None:
         if not self.has_ended and taskstate.is_to_run(self.desired):
             await first_of(self._live(), self._stop_requested())

@@ -69,7 +69,9 @@ def node_row(node: pb.Node) -> Row:
             "nearlyFull": disk.nearly_full,
             "fault": disk.fault,
             "writeError": disk.write_error,
+            "largestService": _consumer(disk.largest_service) if disk.largest_service.name else None,
         },
+        "memoryPressure": _memory_pressure(described.memory_pressure),
         "runtime": described.engine.runtime,
         "engine": described.engine.engine_version,
         "version": described.swarmlet_version,
@@ -84,6 +86,17 @@ def node_row(node: pb.Node) -> Row:
         ],
         "overlays": described.engine.without_overlays,
     }
+
+
+def _memory_pressure(pressure: pb.MemoryPressure) -> Row | None:
+    if not pressure.total_bytes:
+        return None
+    tasks = [_consumer(task) for task in pressure.largest_tasks]
+    return {"total": pressure.total_bytes, "available": pressure.available_bytes, "tasks": tasks}
+
+
+def _consumer(consumer: pb.Consumer) -> Row:
+    return {"name": consumer.name, "size": consumer.size_bytes}
 
 
 def service_row(service: pb.Service) -> Row:

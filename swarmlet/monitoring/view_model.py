@@ -26,6 +26,7 @@ from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.images import image_problems
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
+from swarmlet.monitoring.problems.memory import OomProblems, memory_problem
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
 from swarmlet.monitoring.problems.work import WorkProblems
 from swarmlet.monitoring.rollouts import Rollouts, is_under_way
@@ -57,6 +58,7 @@ class ViewModel:
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._service_problems: dict[str, Problem] = {}
         self._backups = BackupProblems()
+        self._oom = OomProblems()
         self.work = WorkProblems()
         self._vxlan_port = VXLAN_PORT
         self._heartbeat_seconds = 0.0
@@ -76,6 +78,8 @@ class ViewModel:
             kind = str(event.object.WhichOneof("object"))
             self._backups.apply(event)
             self.work.apply(event)
+            if kind == "task":
+                self._oom.apply(event)
             if kind == "cluster":
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
                 self._heartbeat_seconds = event.object.cluster.spec.dispatcher.heartbeat_period_ns / 1e9
@@ -263,6 +267,7 @@ class ViewModel:
                 *filter(None, [gap_problem(nodes.values(), now, self._heartbeat_seconds)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),
+                *filter(None, map(memory_problem, nodes.values())),
                 *disks,
                 *volumes,
                 *filter(None, map(problems.opened_path_problem, services)),
@@ -270,6 +275,6 @@ class ViewModel:
                 *self._backups.problems(now, self._service_problems),
                 *filter(None, certificates),
                 *self.work.problems(now),
-                *self._service_problems.values(),
+                *self._oom.added_to(self._service_problems, self._rows["service"], names, now),
             ]
         )

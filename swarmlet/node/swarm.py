@@ -40,7 +40,7 @@ from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
 from swarmlet.node.host.advertise import address_from_here, listen_address
 from swarmlet.node.host.networks import network_of, table_file
-from swarmlet.node.host.runtimes import start_cleanup
+from swarmlet.node.host.runtimes import memory_meter, start_cleanup
 from swarmlet.node.process.memory import trim_periodically
 from swarmlet.node.role import RETRY_SECONDS, RoleFollower
 from swarmlet.node.security.cert_renewal import CertificateRenewer
@@ -150,6 +150,7 @@ class SwarmNode:
             standalone_containers=self.network.guests,
             describe_network=self.network.describe,
             probe_paths=self.network.probe_paths,
+            measure_memory=memory_meter(runtime),
             is_reboot_required=Path("/run/reboot-required").exists,
             now=now,
             rng=rng,

@@ -14,7 +14,6 @@ from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
 
 HOST_SHUTDOWN = "stopped when its node was shut down"
-OUT_OF_MEMORY = "killed because it ran out of memory"
 UNHEALTHY = "task: unhealthy"
 _HEALTH_OUTPUT_LENGTH_MAX = 500
 _SLOW_START = (

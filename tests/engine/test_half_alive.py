@@ -7,13 +7,15 @@ import errno
 import socket
 import subprocess
 import uuid
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from docker import APIClient
 
 from swarmlet.api import pb
+from swarmlet.monitoring.problems.disks import disk_problem
+from swarmlet.monitoring.rows import node_row
 from swarmlet.runtime.base import TaskFailed, TaskRejected
 from swarmlet.runtime.docker import write_check
 from swarmlet.runtime.docker.api.connection import EngineUnavailable
@@ -160,3 +162,41 @@ async def test_an_engine_that_has_stopped_is_away_although_its_socket_accepts(pr
         finally:
             await runtime.close()
             private_engine.start()
+
+
+async def ended_after_writing(runtime, mib: int) -> str:
+    """Returns the container of an ended task that has written to its layer, and has an unnamed volume."""
+    task = make_task("sh", "-c", f"busybox head -c {mib << 20} /dev/zero >/tmp/file")
+    task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, target="/data")
+    controller = await started(runtime, task)
+    with suppress(TaskFailed):
+        await controller.wait()
+    await controller.release()
+    return status_of(controller).container_id
+
+
+async def test_ended_tasks_give_up_a_full_disk_largest_first_and_keep_their_volumes(runtime):
+    async def containers():
+        return {entry["Id"] for entry in await runtime.engine.containers()}
+
+    async def volumes():
+        return {volume["Name"] for volume in (await runtime.engine.call(APIClient.volumes))["Volumes"]}
+
+    runtime.cleanup.configure(pb.ImageCleanup(disabled=True))
+    tiny, small, large = [await ended_after_writing(runtime, mib) for mib in (0, 2, 33)]
+    before = await volumes()
+    runtime.cleanup.configure(pb.ImageCleanup(disabled=True, high_percent=86))
+    async with asyncio.timeout(30):
+        while not (description := await runtime.descriptions.get()).disk.largest_service.name:
+            pass
+    node = pb.Node(description=description, status={"state": pb.NODE_STATE_READY})
+    assert "The containers of service web take" in disk_problem(node_row(node)).reason
+    assert await containers() == {tiny, small, large}
+
+    runtime.cleanup.configure(pb.ImageCleanup())
+    await runtime.cleanup.clean()
+    assert await containers() == {tiny, small}
+
+    assert not (await runtime.prune(pb.PruneOptions(labels=["other"]))).containers
+    assert (await runtime.prune(pb.PruneOptions())).containers == [small]
+    assert (await containers(), await volumes()) == ({tiny}, before)

@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.control.quorum_errors import election_timeout_advice
-from swarmlet.monitoring.problems.detection import WARNING, Problem
+from swarmlet.monitoring.problems.detection import WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 
 SLOW_SYNCS_MIN: Final = 3
@@ -50,6 +50,7 @@ def consensus_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Prob
             f"In the last 10 minutes a leader fell silent {len(leaders)} times: {listed}. "
             "Changes wait during each election. Services keep running.",
             advice=f"Check the network and the load of these hosts{advice}.",
+            follows=dict.fromkeys(leaders, Fault.MEMORY),
         )
 
 
@@ -63,4 +64,5 @@ def _slow_disk_problem(disk: Row, name: str) -> Problem:
         f"In the last 10 minutes {syncs} of its Raft log took over 0.5 s, the longest {disk['longest']} s. "
         "Every change to the swarm waits for the disks of a majority of the managers.",
         advice="Put its --state-dir on a faster disk, or move tasks that write much off that disk.",
+        follows={disk["id"]: Fault.MEMORY},
     )

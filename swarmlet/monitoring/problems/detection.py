@@ -22,6 +22,7 @@ from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.copies import REMEDY
 from swarmlet.rules.dependencies import awaited_service_of
+from swarmlet.rules.memory import NO_ROOM, is_oom_error
 from swarmlet.rules.slot_tasks import Phase, SlotTasks, is_lost
 from swarmlet.rules.volumes import volume_names
 from swarmlet.rules.waits import Wait
@@ -33,6 +34,7 @@ _KINDS: Final = (
     "node",
     "manager",
     "network",
+    "memory",
     "disk",
     "volume",
     "route",
@@ -66,6 +68,10 @@ REPLACE_ADVICE: Final = (
 )
 LATE_REASON: Final = f"A task has not started within {START_SECONDS:.0f} s, and reports no error."
 _DEPLOY_ADVICE: Final = "Deploy a version that works."
+_NO_ROOM_ADVICE: Final = (
+    "Add a node, free memory on one, or run fewer replicas. "
+    "A service with --reserve-memory is placed by that figure instead."
+)
 _RESTORE_ADVICE: Final = (
     "If only the node's daemon is silent, its old task may still serve. "
     'If the node is lost for good, "swarmlet volume restore" brings a backup to another one.'
@@ -78,6 +84,8 @@ class Fault(Flag):
     DOWN = auto()
     DISK = auto()
     """It is Ready, but its disk is full or read-only."""
+    MEMORY = auto()
+    """Its memory is nearly full, or has just run out."""
 
 
 class Evidence(Enum):
@@ -386,6 +394,13 @@ def task_advice(name: str, health: Health) -> str:
     return _first_step(name, health) + (again if health.given_up else "")
 
 
+def memory_advice(name: str) -> str:
+    return (
+        f'"swarmlet service stats" shows what the tasks use. If {name} leaks, or its limit is too low, run '
+        f'"swarmlet service update --limit-memory SIZE {name}".'
+    )
+
+
 def _first_step(name: str, health: Health) -> str:
     if health.inactive_nodes:
         commands = (f'"swarmlet node update --availability active {each}"' for each in health.inactive_nodes)
@@ -393,6 +408,10 @@ def _first_step(name: str, health: Health) -> str:
         return f'{again} Or take a volume to another node with "swarmlet volume move".'
     if health.waits_for_data:
         return 'Provide what the task waits for. "swarmlet volume ls" shows where its data is.'
+    if health.unplaced and NO_ROOM in health.reason:
+        return _NO_ROOM_ADVICE
+    if is_oom_error(health.reason):
+        return memory_advice(name)
     if health.unplaced:
         return "Provide a node that meets what the task needs, or change those needs."
     if health.dependency:

@@ -7,6 +7,7 @@ from typing import Final
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.disks import FULL
+from swarmlet.util.quantities import format_size
 
 _CRITICAL_PERCENT: Final = 3
 _USAGE_ADVICE: Final = '"swarmlet system df --verbose" shows what takes the space.'
@@ -34,7 +35,8 @@ def _fault_problem(node: Row) -> Problem:
         "disk",
         node["id"],
         f"The disk of {name} is {disk['fault']}",
-        f"Its Docker Engine cannot write to {disk['writeError']}. The node gets no new tasks.",
+        f"Its Docker Engine cannot write to {disk['writeError']}. The node gets no new tasks."
+        + _largest(disk),
         advice=f"{remedy} The node takes tasks again as soon as it can write.",
         cause_id=disk["fault"],
         blames={node["id"]: Fault.DISK},
@@ -48,6 +50,13 @@ def _nearly_full_problem(node: Row) -> Problem:
         "disk",
         node["id"],
         f"The disk of {node['name']} is nearly full",
-        f"About {free_percent:.0f} % is free. The node gets new tasks last.",
+        f"About {free_percent:.0f} % is free. The node gets new tasks last.{_largest(node['disk'])}",
         advice=_USAGE_ADVICE,
     )
+
+
+def _largest(disk: Row) -> str:
+    """Returns a sentence on the service that fills the disk, if one does."""
+    if not (service := disk["largestService"]):
+        return ""
+    return f" The containers of service {service['name']} take {format_size(service['size'], 3)}."

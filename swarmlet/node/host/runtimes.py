@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from swarmlet.agent.memory import MeasureMemory
 from swarmlet.agent.task_store import FileTaskStore
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
@@ -129,6 +130,16 @@ def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], 
     assert isinstance(runtime, DockerRuntime)
     runtime.watch_disk(state.worker / "images.json", disk_changed)
     return runtime.cleanup
+
+
+def memory_meter(runtime: Runtime) -> MeasureMemory | None:
+    """Returns what measures the node's memory; None without an engine."""
+    if runtime.name != "docker":
+        return None
+    from swarmlet.runtime.docker.runtime import DockerRuntime
+
+    assert isinstance(runtime, DockerRuntime)
+    return runtime.measure_memory
 
 
 def describe_choice(choice: RuntimeChoice) -> str:

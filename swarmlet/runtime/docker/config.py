@@ -21,6 +21,7 @@ from swarmlet.runtime.task_files import TaskFile
 
 OWNER_LABEL: Final = "io.swarmlet.owner"
 SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
+SERVICE_NAME_LABEL: Final = "com.docker.swarm.service.name"
 TASK_ID_LABEL: Final = "com.docker.swarm.task.id"
 TASK_NAME_LABEL: Final = "com.docker.swarm.task.name"
 
@@ -86,7 +87,7 @@ def system_labels(task: pb.Task, owner: str) -> dict[str, str]:
         TASK_NAME_LABEL: container_name(task),
         "com.docker.swarm.node.id": task.node_id,
         SERVICE_ID_LABEL: task.service_id,
-        "com.docker.swarm.service.name": task.service_name,
+        SERVICE_NAME_LABEL: task.service_name,
         OWNER_LABEL: owner,
     }
 
@@ -246,7 +247,6 @@ def _host_config(task: pb.Task, spec: pb.ContainerSpec) -> Json:
         "CapDrop": list(spec.capability_drop),
         "Sysctls": dict(spec.sysctls),
         "Ulimits": [docker_json.to_docker(ulimit) for ulimit in spec.ulimits],
-        "OomScoreAdj": spec.oom_score_adj,
         "Isolation": spec.isolation,
         "Dns": list(spec.dns_config.nameservers),
         "DnsSearch": list(spec.dns_config.search),

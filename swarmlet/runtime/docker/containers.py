@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,11 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.runtime import kernel_memory, procfs
 from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.cleanup import ImageCleanup
 from swarmlet.runtime.docker.images.disk import EngineDisk
 from swarmlet.runtime.docker.images.pulls import Images
@@ -27,12 +30,13 @@ from swarmlet.runtime.docker.images.pushed_images import PushedImages
 from swarmlet.runtime.docker.info import Confinement, confinement_of
 from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks.engine_networks import EngineNetworks
+from swarmlet.runtime.docker.oom_watch import OomWatch
 from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.write_check import WriteCheck
-from swarmlet.runtime.procfs import out_of_memory_kills
+from swarmlet.runtime.oom_score import oom_score_adj
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet
 
@@ -57,8 +61,7 @@ class Container(ContainerState):
     """Those that the engine has sent to it, by its events."""
     is_watched: bool = False
     """Whether the engine's events have come without a gap since it was last known not to have ended."""
-    memory_kills_before: int = field(default_factory=out_of_memory_kills)
-    """The kernel's count when the daemon learned of the container."""
+    oom: OomWatch = field(default_factory=OomWatch)
 
     @property
     def pid(self) -> int:
@@ -110,7 +113,10 @@ class Containers:
         self.images = Images(self.engine)
         self.disk = EngineDisk(self._described)
         self.write_check = WriteCheck(self.engine, self.disk, owner=owner)
-        self.cleanup = ImageCleanup(self.engine, self.disk, owner=owner, remove_task=self.remove)
+        self.ended = EndedContainers(
+            self.engine, self._described, owner=owner, remove_task=partial(self.remove, keep_volumes=True)
+        )
+        self.cleanup = ImageCleanup(self.engine, self.disk, self.ended, owner=owner, remove_task=self.remove)
         self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
         self.log_limit = LogLimit(self.engine, owner)
         self._containers: dict[str, Container] = {}
@@ -147,6 +153,34 @@ class Containers:
         """Where the engine writes the container's /etc/hosts when it starts. Raises EngineUnavailable."""
         return Path((await self._described()).get("DockerRootDir", ""), "containers", container.id, "hosts")
 
+    async def oom_score_adj(self, task: pb.Task, image: str) -> int:
+        """Returns the OOM score adjustment for a new container. Raises the engine's errors."""
+        inspected = await self.engine.find(APIClient.inspect_image, image) or {}
+        has_volumes = bool((inspected.get("Config") or {}).get("Volumes"))
+        return oom_score_adj(
+            task, (await self._described()).get("MemTotal", 0), image_has_volumes=has_volumes
+        )
+
+    async def measure_memory(self) -> kernel_memory.MemorySample:
+        """Measures the host and the running containers, and counts their OOM kills. Raises OSError."""
+        running = {task_id: container for task_id, container in self._containers.items() if container.pid}
+        host_kills = procfs.out_of_memory_kills()
+        (total_bytes, available_bytes), groups = await asyncio.to_thread(
+            lambda: (
+                kernel_memory.host_memory(),
+                [
+                    kernel_memory.container_memory(container.pid, container.id)
+                    for container in running.values()
+                ],
+            )
+        )
+        used = {}
+        for (task_id, container), group in zip(running.items(), groups, strict=True):
+            if group is not None:
+                used[task_id] = group.used_bytes
+                container.oom.note_sample(group.oom_kills, host_kills)
+        return kernel_memory.MemorySample(total_bytes, available_bytes, used)
+
     async def _described(self) -> Mapping[str, Any]:
         if self._info is None:
             self._info = await self.engine.call(APIClient.info)
@@ -164,7 +198,7 @@ class Containers:
         if len(self._unsure) > _UNSURE_MAX:
             del self._unsure[next(iter(self._unsure))]
 
-    async def remove(self, task_id: str) -> None:
+    async def remove(self, task_id: str, *, keep_volumes: bool = False) -> None:
         """Kills and removes the container, with its files, and its unnamed volumes unless they hold data."""
         if task_id in self._unsure:
             await self._resolve_uncertain()
@@ -172,11 +206,13 @@ class Containers:
                 self._unsure[task_id] = True
         container = self._containers.get(task_id)
         if container is not None and not container.gone.is_set():
-            await self.unnamed_volumes.remove_container(container.id, container.inspected)
+            await self.unnamed_volumes.remove_container(
+                container.id, container.inspected, keep_volumes=keep_volumes
+            )
             container.vanished()
         await asyncio.to_thread(self.files.remove, task_id)
         self._containers.pop(task_id, None)
-        self.cleanup.ended_tasks.discard(task_id)
+        self.ended.task_ids.discard(task_id)
 
     def watch_data(self, container: Container) -> None:
         """Reports the unnamed volumes that a running container has not written to."""
@@ -234,7 +270,10 @@ class Containers:
             self._started(container)
         elif action == "kill" and not container.ended.is_set():
             container.signals.add(int(attributes.get("signal", 0)))
+        elif action == "oom":
+            container.oom.note_event()
         elif action == "die":
+            container.oom.note_exit()
             container.is_watched |= not container.ended.is_set()
             container.end(int(attributes.get("exitCode", _VANISHED_EXIT_CODE)))
         elif action == "destroy":

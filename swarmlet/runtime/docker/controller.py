@@ -248,6 +248,7 @@ class DockerController(Controller):
             pid=container.pid,
             exit_code=container.exit_code or 0,
             unnamed_volumes=reported(self._task, container.inspected, self._renewed),
+            oom_kills=container.oom.kills(self._task.status.container_status.oom_kills),
         )
 
     def endpoint_addresses(self) -> Sequence[pb.EndpointAddress]:
@@ -382,6 +383,7 @@ class DockerController(Controller):
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
+        config["HostConfig"]["OomScoreAdj"] = await self._runtime.oom_score_adj(self._task, config["Image"])
         config = await with_health_check(self._runtime.engine, config, self._task)
         try:
             made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)

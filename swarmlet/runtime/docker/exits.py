@@ -14,18 +14,17 @@ from datetime import datetime
 from docker import APIClient
 
 from swarmlet.api.errors import SwarmletError
+from swarmlet.rules import memory
 from swarmlet.runtime import procfs
 from swarmlet.runtime.base import TaskFailed, TaskInterrupted
-from swarmlet.runtime.container_state import HOST_SHUTDOWN, OUT_OF_MEMORY, exit_message
+from swarmlet.runtime.container_state import HOST_SHUTDOWN, exit_message
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.containers import Container
+from swarmlet.runtime.docker.oom_watch import KILLED_EXIT_CODE
 
 _DETAILS_TIMEOUT_SECONDS = 2.0
 """The task's replacement waits meanwhile."""
 _POWER_LOSS = "ended when its node lost power or crashed"
-_PROBABLY_OUT_OF_MEMORY = "killed, probably because it ran out of memory"
-_NODE_OUT_OF_MEMORY = "killed because its node ran out of memory"
-_PROBABLY_NODE_OUT_OF_MEMORY = "killed, probably because its node ran out of memory"
 _SIGRTMIN = 34
 
 
@@ -52,17 +51,15 @@ async def health_output(engine: Engine, container: Container) -> str:
 def _memory_cause(container: Container, state: Json) -> str:
     """Returns the cause if the container has ended for lack of memory, or seems to have; else empty."""
     has_limit = container.inspected.get("HostConfig", {}).get("Memory")
-    if state.get("OOMKilled"):
-        return OUT_OF_MEMORY if has_limit else _NODE_OUT_OF_MEMORY
-    # containerd misses the kernel's notice now and then, most often right after the start.
-    is_unexplained = state.get("ExitCode") == 128 + signal.SIGKILL and signal.SIGKILL not in container.signals
-    if not is_unexplained:
+    if signal.SIGKILL in container.signals:
         return ""
-    if has_limit:
-        return _PROBABLY_OUT_OF_MEMORY
-    # With control groups v1 the engine never hears of a kill for the whole host's lack of memory.
-    has_killed = procfs.out_of_memory_kills() > container.memory_kills_before
-    return _PROBABLY_NODE_OUT_OF_MEMORY if has_killed else ""
+    if container.oom.explains(container.exit_code or 0, is_flagged=bool(state.get("OOMKilled"))):
+        return memory.OUT_OF_MEMORY if has_limit else memory.NODE_OUT_OF_MEMORY
+    # containerd misses the kernel's notice now and then, most often right after the start. With control
+    # groups v1 it never hears of a kill for the whole host's lack of memory.
+    if state.get("ExitCode") == KILLED_EXIT_CODE and container.oom.has_host_just_killed():
+        return memory.PROBABLY_OUT_OF_MEMORY if has_limit else memory.PROBABLY_NODE_OUT_OF_MEMORY
+    return ""
 
 
 async def _state(engine: Engine, container: Container) -> Json:

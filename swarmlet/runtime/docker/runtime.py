@@ -177,7 +177,7 @@ class DockerRuntime(Containers):
         return self.pushed_images.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
-        return await docker_usage.prune(self.engine, options, self.pushed_images.protected)
+        return await docker_usage.prune(self.engine, options, self.pushed_images.protected, self.ended)
 
     async def close(self) -> None:
         await self.recovery.close()

@@ -16,6 +16,7 @@ from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
+from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
 
@@ -135,12 +136,12 @@ def _cache(record: Json) -> pb.DiskUsageItem:
 
 
 async def prune(
-    engine: Engine, options: pb.PruneOptions, protect_images: Callable[[], AbstractAsyncContextManager[None]]
+    engine: Engine,
+    options: pb.PruneOptions,
+    protect_images: Callable[[], AbstractAsyncContextManager[None]],
+    ended: EndedContainers,
 ) -> pb.NodePruned:
-    """Removes stopped containers without a task, then images and volumes.
-
-    Containers of tasks stay, with their logs, until the swarm removes the task.
-    """
+    """Removes stopped containers without a task, volumes, large containers of ended tasks, and images."""
     by_label = {"label": list(options.labels)} if options.labels else {}
     if options.without_label:
         by_label["label!"] = [options.without_label]
@@ -149,6 +150,11 @@ async def prune(
     await _prune_containers(engine, options, pruned)
     if options.volumes:
         await _prune_volumes(engine, options, pruned)
+    # After the volumes, so that those of these containers still count as used.
+    for container in await ended.largest_first():
+        if _is_selected(container.listed, options) and await ended.remove(container):
+            pruned.containers.append(container.listed["Id"])
+            pruned.reclaimed_bytes += container.size_bytes
     dangling = ["false" if options.all_images else "true"]
     filters: Any = {"dangling": dangling, **by_label, **by_age}
     async with protect_images() if options.all_images else nullcontext():
@@ -169,9 +175,7 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
     """
     stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
     for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
-        labels = container.get("Labels") or {}
-        is_young = options.HasField("until") and container["Created"] > options.until.seconds
-        if TASK_ID_LABEL in labels or is_young or not _matches_labels(labels, options):
+        if TASK_ID_LABEL in (container.get("Labels") or {}) or not _is_selected(container, options):
             continue
         try:
             await engine.call_long(APIClient.remove_container, container["Id"])
@@ -182,6 +186,11 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
         else:
             pruned.containers.append(container["Id"])
             pruned.reclaimed_bytes += container.get("SizeRw", 0)
+
+
+def _is_selected(container: Json, options: pb.PruneOptions) -> bool:
+    is_young = options.HasField("until") and container["Created"] > options.until.seconds
+    return not is_young and _matches_labels(container.get("Labels") or {}, options)
 
 
 def _matches_labels(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:

@@ -26,6 +26,7 @@ import os
 import platform
 import re
 import shutil
+import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
@@ -37,6 +38,7 @@ from typing import Any, TypeVar
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.rules.memory import OUT_OF_MEMORY
 from swarmlet.rules.stop_settings import grace_period_ns
 from swarmlet.runtime import procfs
 from swarmlet.runtime.base import (
@@ -50,7 +52,6 @@ from swarmlet.runtime.base import (
 )
 from swarmlet.runtime.container_state import (
     HOST_SHUTDOWN,
-    OUT_OF_MEMORY,
     Controller,
     exit_message,
 )
@@ -492,7 +493,10 @@ class ProcessController(Controller):
                 exit_message(code, HOST_SHUTDOWN if has_exited else "its node was restarted"), code
             )
         if code:
-            is_killed = self._runtime.cgroups.ran_out_of_memory(self._task.id)
+            # The group also counts children that were killed long before an unrelated exit.
+            is_killed = code == 128 + signal.SIGKILL and self._runtime.cgroups.ran_out_of_memory(
+                self._task.id
+            )
             raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
 
     async def _state(self) -> SupervisedProgram:

@@ -224,6 +224,7 @@ def _is_confirmed(*, all_images: bool, volumes: bool, filters: Sequence[str]) ->
     """Lists what will be removed, and asks the user. Raises CliError without a terminal."""
     removed = [
         "all stopped containers that do not belong to a task",
+        "the containers of ended tasks that take 1 MiB or more, with their logs",
         "all networks not used by at least one container",
     ]
     if volumes:

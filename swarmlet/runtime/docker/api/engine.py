@@ -326,7 +326,7 @@ class Engine:
     async def _read_events(self) -> None:
         loop = asyncio.get_running_loop()
         backoff = Backoff(_RECONNECT_SECONDS, _RECONNECT_SECONDS_MAX)
-        kinds = ["create", "start", "kill", "die", "destroy", "health_status"]
+        kinds = ["create", "start", "kill", "oom", "die", "destroy", "health_status"]
         filters = json.dumps({"type": ["container"], "event": kinds, "label": self._labels})
         while True:
             try:

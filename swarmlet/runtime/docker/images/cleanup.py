@@ -2,7 +2,8 @@
 
 Only images that this node has pulled for a task are removed. An image stays while a container uses it, if
 somebody has tagged it, and if a service that has a task here needs it for a restart or a rollback.
-Containers of ended tasks give way only if the disk is still too full without all other images.
+Containers of ended tasks give way only if the disk is still too full without all other images: the large
+ones, largest first, and then those that hold an image which may go.
 The leader decides on pushed images, since it knows where their other copies are.
 """
 
@@ -26,6 +27,7 @@ from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_ID_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.disk import EngineDisk
 from swarmlet.runtime.docker.images.image_records import ImageRecords
 from swarmlet.util.files import replace_file
@@ -41,10 +43,17 @@ class ImageCleanup:
     """Does nothing until `run` is called."""
 
     def __init__(
-        self, engine: Engine, disk: EngineDisk, *, owner: str, remove_task: Callable[[str], Awaitable[None]]
+        self,
+        engine: Engine,
+        disk: EngineDisk,
+        ended: EndedContainers,
+        *,
+        owner: str,
+        remove_task: Callable[[str], Awaitable[None]],
     ) -> None:
         self._engine = engine
         self._disk = disk
+        self._ended = ended
         self._owner = owner
         self._remove_task = remove_task
         self._records = ImageRecords()
@@ -55,8 +64,6 @@ class ImageCleanup:
         self._cleaning = asyncio.Lock()
         self._saving = asyncio.Lock()
         self._wake = asyncio.Event()
-        self.ended_tasks: set[str] = set()
-        """Tasks whose containers are only kept for their logs."""
         self.removed_images = 0
 
     def load(self, path: Path) -> None:
@@ -80,6 +87,8 @@ class ImageCleanup:
                     forget_at = loop.time() + _FORGET_SECONDS
                 await self.clean()
                 if self._disk.report(await self._disk.measure()):
+                    disk_changed()
+                if await self._disk.name_largest(self._ended.largest_service):
                     disk_changed()
             except SwarmletError as error:
                 _log.debug("cannot check the engine's disk", error=str(error))
@@ -132,20 +141,32 @@ class ImageCleanup:
         await self._save()
 
     def task_ended(self, task_id: str, image_id: str) -> None:
-        self.ended_tasks.add(task_id)
+        self._ended.task_ids.add(task_id)
+        if self._disk.fault:
+            self._wake.set()
         self._records.used(image_id)
 
     async def clean(self, *, everything: bool = False) -> bool:
-        """Removes images if the disk is too full, or all that may go. Returns whether it has removed any."""
-        if self._records.settings.disabled or not self._records.pulled:
+        """Frees space if the disk is too full, or all that may go. Returns whether it removed anything."""
+        if self._records.settings.disabled:
             return False
         high, low = (-1, -1) if everything else thresholds(self._records.settings)
         async with self._cleaning:
             before = self.removed_images
-            for with_ended_tasks in (False, True):
-                if await self._is_above(high):
-                    await self._clean_down_to(low, with_ended_tasks=with_ended_tasks)
-            return self.removed_images > before
+            if self._records.pulled and await self._is_above(high):
+                await self._clean_down_to(low, with_ended_tasks=False)
+            has_removed = await self._is_above(high) and await self._remove_ended_down_to(low)
+            if self._records.pulled and await self._is_above(high):
+                await self._clean_down_to(low, with_ended_tasks=True)
+            return has_removed or self.removed_images > before
+
+    async def _remove_ended_down_to(self, percent: int) -> bool:
+        has_removed = False
+        for container in await self._ended.largest_first():
+            if self._records.settings.disabled or not await self._is_above(percent):
+                break
+            has_removed |= await self._ended.remove(container)
+        return has_removed
 
     async def _clean_down_to(self, percent: int, *, with_ended_tasks: bool) -> None:
         # One at a time, from a new list: tasks come and go meanwhile.
@@ -174,7 +195,7 @@ class ImageCleanup:
             labels = container.get("Labels") or {}
             task_id = labels.get(TASK_ID_LABEL, "") if labels.get(OWNER_LABEL) == self._owner else ""
             service_ids.add(labels.get(SERVICE_ID_LABEL, ""))
-            if with_ended_tasks and task_id in self.ended_tasks:
+            if with_ended_tasks and task_id in self._ended.task_ids:
                 holders.setdefault(container["ImageID"], []).append(task_id)
             else:
                 needed.add(container["ImageID"])

@@ -15,6 +15,8 @@ from swarmlet.runtime.docker.images.image_store import image_directory
 
 REPORT_STEP_PERCENT = 2
 """Smaller changes are not reported: each report is a write on all managers."""
+NOTABLE_PERCENT = 10
+"""A service that takes less of a full disk is not named as its cause."""
 
 _log = structlog.get_logger(__name__)
 
@@ -29,6 +31,7 @@ class EngineDisk:
         """Whether a description has the present fault."""
         self.fault = ""
         self._write_error = ""
+        self._examined: pb.Disk | None = None
 
     def describe(self) -> pb.Disk | None:
         self.is_described.set()
@@ -96,3 +99,18 @@ class EngineDisk:
         if differs:
             self.reported = disk
         return differs
+
+    async def name_largest(self, find: Callable[[], Awaitable[pb.Consumer]]) -> bool:
+        """Adds the largest service to the report of a nearly full disk; returns whether it has.
+
+        `find` may take long, so it is called once for each report, after that has been sent.
+        """
+        disk = self.reported
+        if disk is None or not disk.nearly_full or disk is self._examined:
+            return False
+        largest = await find()
+        self._examined = disk
+        is_notable = 100 * largest.size_bytes >= NOTABLE_PERCENT * disk.size_bytes
+        if is_notable:
+            disk.largest_service.CopyFrom(largest)
+        return is_notable

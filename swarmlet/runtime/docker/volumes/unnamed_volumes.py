@@ -100,7 +100,9 @@ class UnnamedVolumes:
         except SwarmletError as error:
             _log.warning("cannot check the volumes of an ended task", error=str(error))
 
-    async def remove_container(self, container_id: str, inspected: Mapping[str, Any] | None = None) -> None:
+    async def remove_container(
+        self, container_id: str, inspected: Mapping[str, Any] | None = None, *, keep_volumes: bool = False
+    ) -> None:
         """Removes the container, and its unnamed volumes unless they hold data. Raises SwarmletError."""
         try:
             container = inspected or await self._engine.inspect(container_id) or {}
@@ -113,9 +115,9 @@ class UnnamedVolumes:
         # others are removed one by one afterwards.
         keeps_any = any(is_kept.values())
         await self._engine.call_unless_done(
-            APIClient.remove_container, container_id, force=True, v=not keeps_any
+            APIClient.remove_container, container_id, force=True, v=not (keeps_any or keep_volumes)
         )
-        if keeps_any:
+        if keeps_any and not keep_volumes:
             records = await asyncio.to_thread(_kept_records, await self._engine.call_long(APIClient.volumes))
             for name in (name for name in is_kept if not is_kept[name]):
                 await self._remove(name)

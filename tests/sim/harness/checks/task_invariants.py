@@ -168,7 +168,7 @@ class TaskChecker:
                 continue
             successor = self._in_slot[slot_of(new)][task_id]
             starts_first = replacement.config.order == pb.UPDATE_ORDER_START_FIRST
-            if is_stopped and starts_first and _can_run_together(old, successor):
+            if is_stopped and starts_first and _can_run_together(old, successor) and self._fits_twice(old):
                 self._violation(f"{name_of(old)} is stopped before its successor runs, despite start-first")
             # As in Docker, an update that goes on after a failure does not wait for that slot's restarts.
             replacement.is_under_way = not (starts_first and replacement.old_id in self._outlived)
@@ -176,6 +176,10 @@ class TaskChecker:
             limits = [each.config.parallelism for each in replacements.values()]
             if all(limits) and count > max(limits):
                 self._violation(f"an update changes more slots at once than it may ({count} of {new.name})")
+
+    def _fits_twice(self, task: pb.Task) -> bool:
+        found = ((engine, engine.task(task.id)) for engine in self._engines())
+        return all(2 * run.behaviour.memory_bytes <= engine.memory_bytes for engine, run in found if run)
 
     def _is_stopped_by_update(self, service: pb.Service, old: pb.Task, new: pb.Task) -> bool:
         is_stopped = facts.is_serving(old) and new.desired_state == pb.TASK_STATE_SHUTDOWN

@@ -158,6 +158,7 @@ class Daemon:
             boot_id=f"{host.name}-{host.boots}",
             address=host.name,
             journal=host.journal,
+            measure_memory=host.engine.measure_memory,
             probe_paths=partial(self.ground.overlay_paths.probe, host.name)
             if self.ground.probes_paths
             else None,

@@ -4,56 +4,69 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.runtime import procfs
 from swarmlet.runtime.base import TaskFailed
+from swarmlet.runtime.docker import oom_watch
 from swarmlet.runtime.docker.containers import Container
 from swarmlet.runtime.docker.exits import raise_for_end
 
 LIMIT = 16 << 20
+OWN, NODE = ": killed because it ran out of memory", ": killed because its node ran out of memory"
 
 
-@pytest.mark.parametrize(
-    ("state", "memory", "signals", "cause"),
-    [
-        ({"ExitCode": 137, "OOMKilled": True}, LIMIT, set(), ": killed because it ran out of memory"),
-        ({"ExitCode": 137, "OOMKilled": True}, 0, set(), ": killed because its node ran out of memory"),
-        ({"ExitCode": 137}, LIMIT, set(), ": killed, probably because it ran out of memory"),
-        ({"ExitCode": 137}, 0, set(), ""),
-        ({"ExitCode": 137}, LIMIT, {9}, ""),
-        ({}, LIMIT, set(), ""),
-    ],
-    ids=[
-        "the engine knows",
-        "it knows, no limit",
-        "the engine missed it",
-        "no limit",
-        "docker kill",
-        "docker rm -f",
-    ],
-)
-async def test_memory_is_named_as_the_cause_where_it_is_known_or_likely(
-    state, memory, signals, cause, monkeypatch
-):
-    monkeypatch.setattr(procfs, "out_of_memory_kills", lambda: 0)
+@pytest.fixture(autouse=True)
+def host(monkeypatch):
+    host = SimpleNamespace(kills=0, seconds=0)
+    monkeypatch.setattr(procfs, "out_of_memory_kills", lambda: host.kills)
+    monkeypatch.setattr(oom_watch, "time", SimpleNamespace(monotonic=lambda: host.seconds))
+    return host
 
+
+async def cause_of(container, state):
     async def inspect(_):
         return {"State": state} if state else None
 
-    inspected = {"HostConfig": {"Memory": memory}}
-    container = Container("id", inspected, signals=signals, is_watched=True, exit_code=137)
-
     with pytest.raises(TaskFailed) as failed:
         await raise_for_end(SimpleNamespace(inspect=inspect), container)
+    return str(failed.value).removeprefix(f"task: non-zero exit ({container.exit_code})")
 
-    assert str(failed.value) == f"task: non-zero exit (137){cause}"
+
+@pytest.mark.parametrize(
+    ("state", "memory", "signals", "host_kills", "cause"),
+    [
+        ({"ExitCode": 137, "OOMKilled": True}, LIMIT, set(), 0, OWN),
+        ({"ExitCode": 137, "OOMKilled": True}, 0, set(), 0, NODE),
+        ({"ExitCode": 137}, LIMIT, set(), 1, OWN.replace("killed", "killed, probably")),
+        ({"ExitCode": 137}, 0, set(), 1, NODE.replace("killed", "killed, probably")),
+        ({"ExitCode": 137}, LIMIT, set(), 0, ""),
+        ({"ExitCode": 137, "OOMKilled": True}, LIMIT, {9}, 1, ""),
+        ({}, LIMIT, set(), 1, ""),
+    ],
+    ids=["known", "known, no limit", "missed", "missed, no limit", "kill -9", "docker kill", "docker rm -f"],
+)
+async def test_memory_is_named_where_it_is_known_or_likely(state, memory, signals, host_kills, cause, host):
+    inspected = {"HostConfig": {"Memory": memory}}
+    container = Container("id", inspected, signals=signals, is_watched=True, exit_code=137)
+    host.kills = host_kills
+
+    assert await cause_of(container, state) == cause
 
 
-async def test_the_node_s_memory_is_named_if_the_kernel_has_killed_for_it_meanwhile():
-    async def inspect(_):
-        return {"State": {"ExitCode": 137}}
+@pytest.mark.parametrize(("code", "seconds", "cause"), [(1, 1, NODE), (3, 20, ""), (137, 20, "")])
+async def test_an_exit_is_blamed_on_the_kill_of_a_child_only_right_after_it(code, seconds, cause, host):
+    container = Container("id", is_watched=True, exit_code=code)
+    container.oom.note_event()
+    host.kills, host.seconds = 1, seconds
+    for _ in range(seconds // 5):
+        container.oom.note_sample(1, host.kills)
 
-    container = Container("id", is_watched=True, exit_code=137)
-    container.memory_kills_before -= 1
+    assert await cause_of(container, {"ExitCode": code, "OOMKilled": True}) == cause
 
-    with pytest.raises(TaskFailed, match="probably because its node ran out of memory"):
-        await raise_for_end(SimpleNamespace(inspect=inspect), container)
+
+def test_a_restarted_daemon_does_not_report_old_kills_as_new():
+    watch, reported = oom_watch.OomWatch(), pb.OomKills(count=2, last_at={"seconds": 5})
+
+    watch.note_sample(2, 2)
+
+    assert watch.kills(reported) == reported

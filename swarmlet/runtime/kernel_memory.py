@@ -1,0 +1,93 @@
+"""Reads from the kernel how much memory the host has left, and how much a container holds.
+
+Supports both versions of control groups. All calls block, so make them in a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+PROC = Path("/proc")
+CGROUPS = Path("/sys/fs/cgroup")
+PROGRAM_BYTES: Final = 64 << 20
+"""The kernel counts the code of the daemon and the engine as reclaimable, but they cannot run without it."""
+
+
+class MemorySample(NamedTuple):
+    total_bytes: int
+    available_bytes: int
+    tasks: Mapping[str, int]
+    """The bytes that cannot be reclaimed, by task id."""
+
+
+class GroupMemory(NamedTuple):
+    used_bytes: int
+    oom_kills: int
+
+
+def host_memory() -> tuple[int, int]:
+    """Returns the total and the available bytes. Caches and free swap are available. Raises OSError."""
+    info = _counters(PROC / "meminfo")
+    total = info["MemTotal"] << 10
+    available = (info["MemAvailable"] << 10) + _zfs_cache_bytes()
+    for limit, used in _enclosing_limits():
+        if limit < total:
+            total, available = limit, min(available, limit - used)
+    return total, max(0, available + (info.get("SwapFree", 0) << 10) - PROGRAM_BYTES)
+
+
+def container_memory(pid: int, container_id: str) -> GroupMemory | None:
+    """Measures the container that has this process; None if it has ended, or has no group of its own."""
+    with suppress(OSError, KeyError):
+        # The process may be in a subgroup, as systemd is in a container.
+        for group in _groups_of(str(pid)):
+            if container_id not in group.name:
+                continue
+            stat = _counters(group / "memory.stat")
+            if "anon" in stat:
+                used, events = stat["anon"] + stat["shmem"], "memory.events"
+            else:
+                used, events = stat["total_rss"] + stat["total_shmem"], "memory.oom_control"
+            return GroupMemory(used, _counters(group / events)["oom_kill"])
+    return None
+
+
+def _enclosing_limits() -> Iterator[tuple[int, int]]:
+    """Yields the limit and the unreclaimable bytes of each group around the daemon's own, as in LXC."""
+    for group in reversed(_groups_of("self")[1:]):
+        # A group without a limit has no such file, or the word "max" in it.
+        with suppress(OSError, KeyError, ValueError):
+            if (group / "memory.max").exists():
+                names, prefix = ("memory.max", "memory.current"), ""
+            else:
+                names, prefix = ("memory.limit_in_bytes", "memory.usage_in_bytes"), "total_"
+            limit, charged = (int((group / name).read_text()) for name in names)
+            stat = _counters(group / "memory.stat")
+            cache = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+            yield limit, charged - cache - stat.get("slab_reclaimable", 0)
+
+
+def _groups_of(pid: str) -> list[Path]:
+    """Returns the directory of a process's memory control group, followed by those of its ancestors."""
+    lines = (line.split(":", 2) for line in (PROC / pid / "cgroup").read_text().splitlines())
+    paths = {controllers: Path(path.lstrip("/")) for _, controllers, path in lines}
+    hierarchy = "memory" if "memory" in paths else ""
+    path = paths.get(hierarchy, Path())
+    return [CGROUPS / hierarchy / group for group in (path, *path.parents)]
+
+
+def _zfs_cache_bytes() -> int:
+    """Returns the cache that ZFS gives back on demand, which `MemAvailable` leaves out."""
+    with suppress(OSError, KeyError):
+        stats = _counters(PROC / "spl/kstat/zfs/arcstats")
+        return max(0, stats["size"] - stats["c_min"])
+    return 0
+
+
+def _counters(path: Path) -> dict[str, int]:
+    """Parses lines that begin with a name and end with a number."""
+    lines = (line.removesuffix(" kB").split() for line in path.read_text().splitlines())
+    return {words[0].rstrip(":"): int(words[-1]) for words in lines if words and words[-1].isdecimal()}

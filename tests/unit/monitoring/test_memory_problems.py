@@ -1,0 +1,74 @@
+"""OOM kills and nearly full nodes are named, and explain what the managers suffer there."""
+
+from datetime import timedelta
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
+from swarmlet.rules.memory import NODE_OUT_OF_MEMORY
+from swarmlet.store.tables import wrap
+from tests.builders import NOW, a_node, a_service, a_task
+from tests.unit.monitoring.test_folding import ended, of, pending, titles
+
+NODE = a_node("n1")
+KILLED = f"task: non-zero exit (137): {NODE_OUT_OF_MEMORY}"
+STALLS = {
+    "slowDisks": [{"id": NODE.id, "syncs": 5, "longest": 3}],
+    "silentLeaders": [NODE.id] * 3,
+    "electionTimeout": 1,
+}
+EFFECTS = ["The disk of manager n1 is slow", "The managers keep electing new leaders"]
+
+
+def listed(*objects, minutes=1, **standing):
+    view_model = ViewModel({**NO_STANDING, "leader": NODE.id, **standing})
+    view_model.apply(pb.WatchEvent(object=wrap(value)) for value in (NODE, *objects))
+    view_model.changes((NOW + timedelta(minutes=minutes)).timestamp(), is_complete=True)
+    return view_model.problems
+
+
+def restarted(error=KILLED):
+    shop = a_service("shop")
+    running = of(shop, a_task(shop, 1, pb.TASK_STATE_RUNNING, node_id=NODE.id), seconds=9)
+    return shop, ended(shop, NODE, pb.TASK_STATE_FAILED, error=error), running
+
+
+def test_a_single_kill_is_listed_for_a_day_or_until_an_update():
+    shop, *tasks = restarted()
+
+    assert titles(listed(shop, *tasks, minutes=23 * 60)) == {"shop has run out of memory": []}
+    assert not listed(shop, *tasks, minutes=25 * 60)
+    shop.update_status.started_at.FromDatetime(NOW + timedelta(seconds=5))
+    assert not listed(shop, *tasks)
+
+
+def test_the_output_of_a_health_check_is_no_kill():
+    assert not listed(*restarted(f"task: unhealthy: {KILLED}"))
+
+
+def test_a_service_that_does_not_run_keeps_its_one_problem():
+    shop, killed, _ = restarted()
+
+    (found,) = listed(shop, killed, pending(shop))
+
+    assert found.title == "shop does not run"
+    assert "The kernel of n1 has killed a task" in found.reason
+
+
+@pytest.mark.parametrize(("limit", "minutes", "effects"), [(0, 1, EFFECTS), (0, 20, []), (64 << 20, 1, [])])
+def test_only_a_recent_kill_for_the_nodes_memory_explains_its_stalls(limit, minutes, effects):
+    shop, killed, running = restarted()
+    killed.spec.resources.limits.memory_bytes = limit
+
+    found = listed(shop, killed, running, minutes=minutes, **STALLS)
+
+    assert titles(found)["shop has run out of memory"] == effects
+
+
+def test_a_nearly_full_node_explains_its_stalls():
+    full = pb.Node()
+    full.CopyFrom(NODE)
+    full.description.memory_pressure.total_bytes = 1 << 30
+
+    assert titles(listed(full, **STALLS)) == {"The memory of n1 is nearly full": EFFECTS}
