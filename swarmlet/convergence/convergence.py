@@ -56,6 +56,8 @@ from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""
 SLOW_SECONDS = 10.0
+READY_SECONDS = 30.0
+"""How long a task that belongs to no update may take to be ready. After that, the command only warns."""
 CRASH_LOOP_SECONDS = 30.0
 """After a crash within this time, the slot's next task must run for longer than the crashed one did."""
 
@@ -146,7 +148,7 @@ class Convergence:
         """Returns the newest task of the change that has failed, and whose log may show why."""
         first_version = self._change.update_status.first_spec_version or self._change.spec_version.index
         tasks = (task for task in self._tasks.values() if task.spec_version.index >= first_version)
-        failed = (task for task in tasks if has_failed(task) and task.status.state != pb.TASK_STATE_REJECTED)
+        failed = (task for task in tasks if _has_failed_with_log(task))
         return max(failed, key=lambda task: (not task.status.interrupted, age_order(task)), default=None)
 
     def take(self, event: pb.WatchEvent) -> None:
@@ -237,7 +239,9 @@ class Convergence:
         if was_rolled_back or status.state in PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            raise NotConverged(f"{self._cause}{ending(status)}{remedy_for_pause(service)}")
+            failed = self.failed_task() or pb.Task()
+            remedy = remedy_for_pause(service, is_not_ready=failed.status.not_ready.is_overdue)
+            raise NotConverged(f"{self._cause}{ending(status)}{remedy}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
@@ -333,7 +337,12 @@ class Convergence:
             slot.left_seconds = 0 if is_watched else max(0.0, monitor_of(service) - slot.running_seconds)
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
-        is_steady = slot.is_done or (is_running(task) and slot.left_seconds <= 0)
+        is_rolling = service.update_status.state in ROLLING
+        is_awaited = task.status.HasField("not_ready") and (
+            is_rolling or slot.running_seconds < READY_SECONDS
+        )
+        is_serving = is_running(task) and not is_awaited
+        is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
         if is_steady:
             course.forgiven.update(t.id for t in failed)
             course.steady_task_id, course.steady_seconds = task.id, slot.running_seconds
@@ -343,7 +352,7 @@ class Convergence:
             slot.trouble = _describe_problem(slot, last)
             slot.name = name_with_node(slot.name, last, lambda node_id: self._nodes().get(node_id))
         is_to_end = self._must_complete or is_job(service.spec.mode)
-        slot.is_up = slot.is_done or (is_running(task) and not is_to_end and not slot.trouble)
+        slot.is_up = slot.is_done or (is_serving and not is_to_end and not slot.trouble)
         if course.crashed_after_seconds and is_running(task):
             required_seconds = course.crashed_after_seconds + max(monitor_of(service), 2 * REQUEUE_SECONDS)
             slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
@@ -362,7 +371,8 @@ class Convergence:
         if rank > course.best:
             course.best = rank
             course.best_since = self._progress_at = now
-        if not slot.is_up and now - course.best_since >= SLOW_SECONDS:
+        slow_seconds = 2 * REQUEUE_SECONDS if is_awaited else SLOW_SECONDS
+        if not slot.is_up and now - course.best_since >= slow_seconds:
             slot.slow_step = self._step_of(task)
         return slot
 
@@ -503,6 +513,11 @@ def monitor_of(service: pb.Service) -> float:
     """How many seconds a new task must run to count as stable."""
     config = service.spec.update_config
     return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+
+
+def _has_failed_with_log(task: pb.Task) -> bool:
+    has_ended = has_failed(task) and task.status.state != pb.TASK_STATE_REJECTED
+    return has_ended or task.evicted or task.status.not_ready.is_overdue
 
 
 def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_running
+from swarmlet.rules.revision import revision_digest
 from swarmlet.rules.routes.spec import target_ports
 
 STALL_SECONDS = 120.0
@@ -51,6 +53,11 @@ def route_timeout_seconds(task: pb.Task) -> float:
     return max(start_period, ROUTE_TIMEOUT_SECONDS_MIN) if start_period else ROUTE_TIMEOUT_SECONDS
 
 
+def is_overdue(task: pb.Task, service: pb.Service) -> bool:
+    """Whether a running task has not been ready for so long that its update fails."""
+    return is_running(task) and task.status.not_ready.is_overdue and not service.spec.no_port_check
+
+
 def learn_ports(
     known: pb.KnownPorts, digest: bytes, endpoint: pb.EndpointSpec, replicas: Sequence[pb.ObservedPorts]
 ) -> pb.KnownPorts:
@@ -80,8 +87,8 @@ def learn_ports(
     )
 
 
-def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec, *, is_release: bool) -> pb.ExpectedPorts:
-    """Returns what is expected of a task with this endpoint. A release may have changed its ports."""
+def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec) -> pb.ExpectedPorts:
+    """Returns what is expected of a task with this endpoint. Another revision may have other ports."""
     if service.spec.no_port_check:
         return pb.ExpectedPorts(is_disabled=True)
     known = service.known_ports
@@ -95,7 +102,7 @@ def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec, *, is_release
         if len(new) == 1:
             required |= new
             called.discard(old.target_port)
-    if called and (is_release or known.is_tentative):
+    if called and (known.is_tentative or known.revision_digest != revision_digest(service.spec)):
         unused = {*known.listening, *known.other} - required - called
         return pb.ExpectedPorts(required=sorted(required), movable=sorted(called), unused=sorted(unused))
     return pb.ExpectedPorts(required=sorted(required | called))

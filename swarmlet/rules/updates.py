@@ -211,6 +211,7 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     change = classify(service.spec, spec)
     state = service.update_status.state
     is_in_flight = state in (*UPDATING, *PAUSED)
+    ends_port_check = spec.no_port_check and not service.spec.no_port_check
     if spec == service.spec:
         if state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             # Scripts take this state for the result of the deployment that has just succeeded.
@@ -224,7 +225,7 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
         _amend(service, spec)
         service.ClearField("update_status")
     may_fix_failure = change is Change.PLACEMENT and service.update_status.failed_before_start
-    if state in PAUSED and (change is Change.NONE or may_fix_failure):
+    if state in PAUSED and (change is Change.NONE or may_fix_failure or ends_port_check):
         _resume(service, now)
 
 

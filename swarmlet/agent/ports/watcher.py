@@ -128,12 +128,8 @@ class PortWatcher:
         if not self._task.expected_ports.is_disabled or not self.routes_listen.is_set():
             await discovery.poll(now)
         findings = discovery.listening, discovery.called
-        if (
-            has_changed
-            or findings != self._findings
-            or self.report.HasField("closed_ports")
-            or self._is_starting
-        ):
+        is_waiting = self.report.HasField("closed_ports") or self.report.HasField("not_ready")
+        if has_changed or is_waiting or findings != self._findings:
             self._findings = findings
             self._update_report(discovery, now, has_table=sockets.has_table)
 
@@ -153,7 +149,7 @@ class PortWatcher:
     def _update_report(self, discovery: PortDiscovery, now: float, *, has_table: bool) -> None:
         expected = self._task.expected_ports
         closed = self._ports_in(PortState.CLOSED)
-        self._abandoned &= closed
+        self._abandoned -= discovery.listening
         moved = closed.intersection(expected.movable)
         has_moved = bool(moved) and readiness.listens_elsewhere(expected, discovery.listening)
         if self._duration("moved", now, holds=has_moved) >= readiness.MOVED_SECONDS:
@@ -161,6 +157,7 @@ class PortWatcher:
         closed -= self._abandoned
         stalled = set() if expected.is_disabled else self._ports_in(PortState.STALLED)
         self._is_starting &= bool(closed or stalled)
+        is_overdue = self._is_overdue(closed | stalled, closed & discovery.on_loopback, now)
 
         report = pb.TaskStatus()
         if closed:
@@ -176,9 +173,7 @@ class PortWatcher:
             not_ready.stalled_ports[:] = sorted(stalled)
             not_ready.reason = describe_closed(report.closed_ports) if closed else describe_stalled(stalled)
             not_ready.is_starting = self._is_starting
-            not_ready.is_overdue |= self._is_starting and self._is_overdue(
-                closed & discovery.on_loopback, now
-            )
+            not_ready.is_overdue |= is_overdue
             if not not_ready.HasField("since"):
                 not_ready.since.FromDatetime(self._now())
         if not closed & self._routed:
@@ -190,12 +185,12 @@ class PortWatcher:
     def _ports_in(self, state: PortState) -> set[int]:
         return {port for port, check in self._checks.items() if check.state is state}
 
-    def _is_overdue(self, only_on_loopback: set[int], now: float) -> bool:
+    def _is_overdue(self, awaited: set[int], only_on_loopback: set[int], now: float) -> bool:
         start_period = readiness.start_period_seconds(self._task)
         on_loopback = self._duration("loopback", now, holds=bool(only_on_loopback))
-        starting = self._duration("starting", now, holds=True)
-        is_late = on_loopback >= readiness.LOOPBACK_SECONDS or starting >= readiness.TIMEOUT_SECONDS
-        return is_late and starting >= start_period
+        waited = self._duration("awaited", now, holds=bool(awaited))
+        is_late = on_loopback >= readiness.LOOPBACK_SECONDS or waited >= readiness.TIMEOUT_SECONDS
+        return is_late and waited >= start_period
 
     def _duration(self, condition: str, now: float, *, holds: bool) -> float:
         """Returns for how many seconds the named condition has held without a break."""

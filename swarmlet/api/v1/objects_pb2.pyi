@@ -3162,7 +3162,7 @@ class TaskNotReady(_message.Message):
     is_starting: _builtins.bool
     """The task has never been ready."""
     is_overdue: _builtins.bool
-    """With `is_starting`: it has taken so long that its update fails."""
+    """This has lasted so long that the task's update fails."""
     @_builtins.property
     def stalled_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ports on which it listens, but leaves connections in the accept queue."""

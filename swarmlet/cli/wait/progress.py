@@ -21,7 +21,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.wait.last_lines import last_lines
-from swarmlet.cli.wait.published_ports import PortWaiter
+from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
 from swarmlet.client import attention
@@ -294,6 +294,7 @@ class ServiceWaiter:
                 click.echo(f"Service {awaited.name}: {status.gate}")
             for slot in status.slots.values():
                 warnings += (f"Warning: {why}" for _, why in inner_volumes(status.service.spec, slot.task))
+            warnings += readiness_warnings((slot.name, slot.task) for slot in status.slots.values())
             if status.unplaced:
                 warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_running
 from swarmlet.cli.wait.urls import expects_certificate
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import hostnames
+from swarmlet.rules.closed_ports import describe_abandoned
 from swarmlet.rules.port_targets import IN_USE_ON_HOST
+from swarmlet.rules.task_errors import format_failures, together
 from swarmlet.util.backoff import Backoff
 
 PUBLISHED_TIMEOUT_SECONDS = 15.0
@@ -131,6 +134,17 @@ class PortWaiter:
                 raise CliError("\n".join([*faults, _SEE_STATUS]))
             self.missing = [*faults, *unserved][0]
             time.sleep(backoff.next_seconds())
+
+
+def readiness_warnings(tasks: Iterable[tuple[str, pb.Task]]) -> list[str]:
+    """Returns warnings for the named tasks that are not ready, or have moved to another port."""
+    reasons = []
+    for name, task in tasks:
+        if is_running(task) and task.status.HasField("not_ready"):
+            reasons.append((name, f"not ready: {task.status.not_ready.reason}"))
+        elif task.status.observed_ports.abandoned:
+            reasons.append((name, describe_abandoned(task.status.observed_ports)))
+    return [f"Warning: {line}" for line in format_failures(together(reasons)).splitlines()]
 
 
 def _awaited_hosts(response: pb.ListRoutesResponse, service_id: str) -> list[str]:

@@ -134,7 +134,7 @@ class Session:
         """When the latest of these versions was sent."""
         self._holding_back: asyncio.TimerHandle | None = None
         # What the agent has, and what may differ from it.
-        self._sent: dict[str, TaskState.ValueType] = {}
+        self._sent: dict[str, tuple[pb.TaskState.ValueType, bytes]] = {}
         self._secret_users: dict[str, set[str]] = {}
         self._config_users: dict[str, set[str]] = {}
         self._network_assignments = NetworkAssignments(node_id, source, hello)
@@ -406,9 +406,10 @@ class Session:
         if has_ended:
             self._release_files(assignments, task.id)
         desired = self._source.sent_desired_state(task)
-        if self._sent.get(task.id) == desired:
+        orders = desired, task.expected_ports.SerializeToString()
+        if self._sent.get(task.id) == orders:
             return
-        self._sent[task.id] = desired
+        self._sent[task.id] = orders
         sent = assignments.tasks.add()
         sent.CopyFrom(task)
         sent.desired_state = desired

@@ -9,7 +9,7 @@ from functools import cached_property
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_global
-from swarmlet.api.taskstate import is_running, is_terminal
+from swarmlet.api.taskstate import awaits_ports, is_running, is_terminal, ready_since
 from swarmlet.api.updatestate import PAUSED, UPDATING, is_rolling_back
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.budget import Budget
@@ -90,7 +90,11 @@ class PlanContext:
         return not is_terminal(task.status.state) and self.node_fit(task) is NodeFit.FITS
 
     def serves_while_leaving(self, task: pb.Task) -> bool:
-        return task.status.state == pb.TASK_STATE_RUNNING and self.node_fit(task) is NodeFit.LEAVING
+        return (
+            task.status.state == pb.TASK_STATE_RUNNING
+            and not awaits_ports(task)
+            and self.node_fit(task) is NodeFit.LEAVING
+        )
 
     def is_up(self, task: pb.Task) -> bool:
         """Whether the task serves where it is, or will once its health check says so."""
@@ -195,11 +199,11 @@ def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
 def _rank(
     s: PlanContext, task: pb.Task
 ) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, int, str]]:
-    is_running = task.status.state == pb.TASK_STATE_RUNNING
+    is_running = task.status.state == pb.TASK_STATE_RUNNING and not awaits_ports(task)
     return (
         s.is_healthy(task),
         is_running,
-        is_running and is_over(time_of(task.running_since) + SETTLE, SETTLE, s.now),
+        is_running and is_over(time_of(ready_since(task)) + SETTLE, SETTLE, s.now),
         task.desired_state != pb.TASK_STATE_READY,
         age_order(task),
     )

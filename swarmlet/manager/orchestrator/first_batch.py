@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import ended_at, is_running
+from swarmlet.api.taskstate import ended_at, is_ready
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, ended_before_update, waits_for_node
 from swarmlet.manager.orchestrator.tasks import is_over
@@ -44,7 +44,7 @@ def has_passed(context: PlanContext, slot: SlotUpdate, plan: ReconcilePlan) -> b
 
 
 def has_stayed_up(context: PlanContext, task: pb.Task, duration: timedelta, plan: ReconcilePlan) -> bool:
-    """Whether the task has run for the duration, or has done its work. Requeues the plan if it yet may."""
+    """Whether the task was ready for the duration, or has done its work. Requeues if it yet may."""
     if is_done(task):
         return True
     since = reached_running_at(task)
@@ -52,7 +52,7 @@ def has_stayed_up(context: PlanContext, task: pb.Task, duration: timedelta, plan
         return False
     if ended_by_itself(task):
         return ended_at(task) - since > duration
-    if not (is_running(task) and context.is_healthy(task)):
+    if not (is_ready(task) and context.is_healthy(task)):
         return False
     if not is_over(since + duration, duration, context.now):
         plan.requeue_at(since + duration)

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_running
+from swarmlet.api.taskstate import is_ready, is_running
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.replacement import may_be_joined
@@ -191,8 +191,8 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
     delay = nanoseconds(config.delay_ns)
     busy = 0
     waiting = [slot for slot in slots if slot.progress is Progress.OUTDATED]
-    # Tasks of a superseded release are replaced before those that are known to work.
-    waiting.sort(key=lambda slot: context.is_good(slot.task))
+    # Tasks of a superseded release, and unready ones, are replaced before those that are known to work.
+    waiting.sort(key=lambda slot: (context.is_good(slot.task), is_ready(slot.task)))
     for slot in slots:
         pause = max(delay, context.overlap_min) if slot.replaced else delay
         if (
@@ -206,7 +206,7 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
             # It may still run, on a node that it has to leave.
             if may_be_joined(context, slot.task, slot.slot) or context.budget.allows(slot.task):
                 plan.edits.append(_replace(context, slot))
-        elif slot.progress is Progress.CHANGING:
+        elif slot.progress is Progress.CHANGING or _awaits_readiness(slot):
             busy += 1
         elif (
             slot.is_replaced and slot.reached_at and not is_over(slot.reached_at + pause, pause, context.now)
@@ -226,6 +226,21 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
     )
     for slot in islice(allowed, max(limit - busy, 0)):
         plan.edits.append(_replace(context, slot))
+
+
+def _awaits_readiness(slot: SlotUpdate) -> bool:
+    """Whether the slot's new task has a closed port, or has never accepted. A busy one holds nothing back."""
+    status = slot.task.status
+    is_closed = status.not_ready.is_starting or (
+        status.HasField("not_ready") and bool(status.closed_ports.ports)
+    )
+    return (
+        slot.progress is Progress.DONE
+        and slot.failed is None
+        and is_running(slot.task)
+        and is_closed
+        and not status.not_ready.is_overdue
+    )
 
 
 def _replace(context: PlanContext, slot: SlotUpdate) -> Edit:
@@ -255,6 +270,8 @@ def _is_monitor_over(context: PlanContext, slots: list[SlotUpdate], plan: Reconc
     monitor = context.monitor
     if done_at is not None and not is_over(done_at + monitor, monitor, context.now):
         plan.requeue_at(done_at + monitor)
+        return False
+    if any(map(_awaits_readiness, watched)):
         return False
     return all(context.is_confirmed(slot.task, plan) for slot in watched if is_running(slot.task))
 
@@ -289,4 +306,6 @@ def _reason(context: PlanContext, failed: pb.Task) -> str:
         name = f"{name}, which was started while {failed.started_without} was missing"
     if failed.status.state == pb.TASK_STATE_COMPLETE:
         return f"{name}: ended after its start, with exit code 0"
-    return f"{name}: {failed.status.err.strip().rstrip('.') or 'failed without a reason'}"
+    status = failed.status
+    error = status.err or status.health_error or status.not_ready.reason
+    return f"{name}: {error.strip().rstrip('.') or 'failed without a reason'}"

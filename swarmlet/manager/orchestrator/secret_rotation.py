@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import awaits_ports, ready_since
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.slot import numbered_model, replace
@@ -36,11 +37,11 @@ def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePla
             continue
         elif _has_old_secret(s, task := slot.outdated[0]):
             waiting.append(slot)
-        elif task.status.state != pb.TASK_STATE_RUNNING:
+        elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task):
             busy += 1
-        elif not is_over(time_of(task.running_since) + pause, pause, s.now):
+        elif not is_over(time_of(ready_since(task)) + pause, pause, s.now):
             busy += 1
-            plan.requeue_at(time_of(task.running_since) + pause)
+            plan.requeue_at(time_of(ready_since(task)) + pause)
     # Those that the old data no longer lets run come first.
     waiting.sort(key=lambda slot: s.is_up(slot.outdated[0]))
     allowed = (slot for slot in waiting if s.budget.allows(slot.outdated[0]))

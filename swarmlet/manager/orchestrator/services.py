@@ -13,7 +13,7 @@ from datetime import datetime
 from itertools import count, islice
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired_up, is_occupying, is_terminal
+from swarmlet.api.taskstate import is_desired_up, is_occupying, is_ready, is_terminal
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
@@ -102,7 +102,15 @@ def _is_at_gate(service: pb.Service) -> bool:
 
 
 def _slot_inputs(task: pb.Task) -> object:
-    return _progress(task), task.desired_state, task.may_return, task.node_id, bool(task.status.err)
+    readiness = is_ready(task), task.status.not_ready.is_overdue, task.evicted
+    return (
+        _progress(task),
+        task.desired_state,
+        task.may_return,
+        task.node_id,
+        bool(task.status.err),
+        readiness,
+    )
 
 
 def _progress(task: pb.Task) -> int:
@@ -211,11 +219,7 @@ def _superfluous(
     on_node: dict[str, int] = {}
     order: list[tuple[bool, bool, int, int, SlotTasks]] = []
     for slot in sorted(slots, key=lambda slot: slot.number):
-        running = [
-            t
-            for t in (*slot.current, *slot.outdated)
-            if t.status.state == pb.TASK_STATE_RUNNING and s.is_healthy(t)
-        ]
+        running = [t for t in (*slot.current, *slot.outdated) if is_ready(t) and s.is_healthy(t)]
         nth = 0
         if running:
             nth = on_node[running[0].node_id] = on_node.get(running[0].node_id, 0) + 1

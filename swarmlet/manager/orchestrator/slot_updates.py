@@ -6,7 +6,15 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import ended_at, is_desired, is_periodic_run, is_terminal
+from swarmlet.api.taskstate import (
+    ended_at,
+    has_been_ready,
+    is_desired,
+    is_periodic_run,
+    is_ready,
+    is_terminal,
+    ready_since,
+)
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete
 from swarmlet.manager.orchestrator.tasks import (
@@ -16,6 +24,7 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
     was_assigned,
 )
+from swarmlet.rules.readiness import is_overdue
 from swarmlet.rules.slot_tasks import (
     Progress,
     SlotTasks,
@@ -39,7 +48,7 @@ class SlotUpdate:
     is_replaced: bool = False
     """Whether it had a task of another revision before."""
     reached_at: datetime | None = None
-    """When a new task first ran in the slot, or failed to."""
+    """When a new task was first ready in the slot, or failed to be."""
     failed: pb.Task | None = None
     """The slot's first task that counts as a failure of this update."""
     replaced: pb.Task | None = None
@@ -74,7 +83,7 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
         if is_tried_again and any(map(context.is_up, slot.outdated)):
             # The earlier attempts have left the old task in place, so the slot is still to be changed.
             progress = Progress.CHANGING
-        runs = new.status.state == pb.TASK_STATE_RUNNING and context.is_healthy(new)
+        runs = is_ready(new) and context.is_healthy(new)
         replaced = next((t for t in slot.outdated if runs and context.is_up(t)), None)
         reached_at = min(reached, default=None)
         return SlotUpdate(
@@ -128,19 +137,22 @@ def _was_tried(context: PlanContext, ended: pb.Task) -> bool:
 
 def _has_failed(context: PlanContext, task: pb.Task) -> bool:
     """Whether a task of the update counts as one of its failures."""
-    if _has_no_node(context, task):
+    if _has_no_node(context, task) or is_overdue(task, context.service):
         return True
+    if task.evicted and not is_terminal(task.status.state):
+        # It fails once it has drained and stopped, and the update must not continue meanwhile.
+        return context.is_held_back or context.counts_all_crashes
     if not ended_by_itself(task) or is_finally_complete(task) or is_periodic_run(task):
         return False
     if ended_at(task) < time_of(context.service.update_status.started_at):
         # The user who resumed a paused update knew what had failed before.
         return False
-    if context.is_held_back or not task.HasField("running_since"):
+    if context.is_held_back or not has_been_ready(task):
         # Canaries are monitored for as long as the update is held.
         return True
     if task.status.state == pb.TASK_STATE_FAILED and context.counts_all_crashes:
         return True
-    return ended_at(task) - time_of(task.running_since) <= context.monitor
+    return ended_at(task) - time_of(ready_since(task)) <= context.monitor
 
 
 def ended_before_update(context: PlanContext, task: pb.Task) -> bool:

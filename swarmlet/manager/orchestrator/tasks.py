@@ -22,6 +22,7 @@ from swarmlet.manager.reconcile import edit
 from swarmlet.rules.backups.jobs import stopped_until
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import is_shutting_down
+from swarmlet.rules.readiness import expected_ports
 from swarmlet.rules.routes.router import availability_for
 from swarmlet.rules.stop_settings import take_stop_settings
 from swarmlet.store.clock_steps import ClockSteps
@@ -148,6 +149,8 @@ def new_task(
     has_to_wait = has_to_wait or is_stopped or bool(service.dependencies.needs)
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)
     _complete_image(task, service)
+    if (expected := expected_ports(service, task.endpoint.spec)).ByteSize():
+        task.expected_ports.CopyFrom(expected)
     if start_after is not None:
         task.start_after.FromDatetime(start_after)
     if is_allocated(tx.view, service):

@@ -1,0 +1,106 @@
+"""Stores the ports of each service's last good revision, and keeps its tasks' expected ports up to date.
+
+The rules are in `rules.readiness`. A new task gets its expected ports when it is created.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from copy import deepcopy
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired, is_ready, is_running
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.readiness import expected_ports, learn_ports
+from swarmlet.rules.revision import Revision, revision_digest
+from swarmlet.rules.updates import is_verified
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import ObjectChange
+
+
+class KnownPorts:
+    """Keys are service ids."""
+
+    name = "known-ports"
+
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
+        match change.current:
+            case pb.Task() as task if change.differs(_task_inputs):
+                return [task.service_id]
+            case pb.Service() as service:
+                return [service.id]
+        return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return [service.id for service in view.services]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        service = view.services.get(str(key))
+        return ReconcilePlan(gradual=() if service is None else _plan_service(view, service))
+
+
+def _task_inputs(task: pb.Task) -> object:
+    if not (is_running(task) and task.status.HasField("observed_ports")):
+        return None
+    return task.status.observed_ports, is_ready(task), task.status.not_ready.is_overdue
+
+
+def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
+    revision = Revision(service, view.nodes.get)
+    current: list[pb.Task] = []
+    outdated: list[pb.Task] = []
+    for task in list(view.tasks.find("service", service.id)):
+        if is_desired(task) and not task.one_off:
+            (outdated if revision.is_outdated(task) else current).append(task)
+        yield None
+    known = _learn(service, current) if is_verified(service) and not outdated else service.known_ports
+    if service.spec.no_port_check:
+        known = pb.KnownPorts()
+    if known != service.known_ports:
+        yield _store_known(service, known)
+        return
+    expected = expected_ports(service, service.spec.endpoint_spec)
+    for task in current + outdated if expected.is_disabled else current:
+        yield _store_expected(task.id, expected) if task.expected_ports != expected else None
+
+
+def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
+    """Returns the service's known ports after a look at the tasks of its good revision.
+
+    All tasks that have a node must run. If some cannot be observed or have no node, it takes two others to
+    show that a port is not the leader's alone.
+    """
+    placed = [task for task in tasks if task.status.state >= pb.TASK_STATE_ASSIGNED]
+    observed = [task.status.observed_ports for task in placed if task.status.HasField("observed_ports")]
+    replicas = max(len(tasks), service.spec.mode.replicated.replicas, 1)
+    if len(observed) < min(replicas, 2) or not all(map(is_running, placed)):
+        return service.known_ports
+    known, digest = deepcopy(service.known_ports), revision_digest(service.spec)
+    if known.listening and known.revision_digest != digest and not all(map(is_ready, placed)):
+        # A fault of one replica must not make the service forget its ports.
+        return known
+    if known.is_tentative and any(map(is_ready, placed)):
+        # The service was scaled up from one replica. The others are standbys if they never open its port.
+        overdue = (task.status for task in placed if task.status.not_ready.is_overdue)
+        closed = {port for status in overdue for port in status.closed_ports.ports}
+        closed.update(port for replica in observed for port in replica.abandoned)
+        known.listening[:] = [port for port in known.listening if port not in closed]
+    return learn_ports(known, digest, service.spec.endpoint_spec, observed)
+
+
+@edit
+def _store_known(tx: Transaction, planned: pb.Service, known: pb.KnownPorts) -> None:
+    service = tx.get(pb.Service, planned.id)
+    if service is not None and service.spec_version == planned.spec_version:
+        with tx.edit(service) as changed:
+            changed.known_ports.CopyFrom(known)
+
+
+@edit
+def _store_expected(tx: Transaction, task_id: str, expected: pb.ExpectedPorts) -> None:
+    task = tx.get(pb.Task, task_id)
+    if task is not None and is_desired(task):
+        with tx.edit(task) as changed:
+            changed.expected_ports.CopyFrom(expected)

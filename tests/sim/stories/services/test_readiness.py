@@ -1,0 +1,277 @@
+"""Services without a health check, whose programs listen late, elsewhere or never.
+
+An image's tag is the number of seconds that its program takes to listen. What serves is counted in the
+engines, without the statuses of the tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+
+from swarmlet.api.taskstate import is_ready
+from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.story import story
+from tests.simulated_sockets import SimulatedSockets, simulate_sockets
+
+
+class Site:
+    def __init__(self, operator):
+        self.operator, self.world, self.run = operator, operator.world, operator.run
+        self.sockets = {}
+        self.unobserved_nodes = set()
+        self.is_called = False
+        self.fewest = math.inf
+        """How many replicas have listened at least, since the service was created."""
+
+    def sockets_of(self, task):
+        if task.id not in self.sockets:
+            sockets = self.sockets[task.id] = SimulatedSockets()
+            name, _, seconds = task.spec.container_spec.image.partition(":")
+            ports = {
+                "moved": [8080],
+                "worker": [],
+                "standby": [80] if task.slot == 1 else [],
+                "random": [40000 + len(self.sockets)],
+            }.get(name, [80])
+            sockets.opening = (self.world.time() + int(seconds), name == "loopback", ports)
+        return None if task.node_id in self.unobserved_nodes else self.sockets[task.id]
+
+    async def run_programs(self):
+        while True:
+            for sockets in self.sockets.values():
+                if sockets.opening and self.world.time() >= sockets.opening[0]:
+                    (_, on_loopback, ports), sockets.opening = sockets.opening, None
+                    (sockets.loopback_ports if on_loopback else sockets.ports).update(ports)
+                    sockets.called.update(ports if self.is_called else ())
+            self.fewest = min(self.fewest, len(self.listening()))
+            await asyncio.sleep(0.5)
+
+    def listening(self):
+        running = (
+            task_id for host in self.world.hosts.values() for task_id in host.engine.running_task_ids()
+        )
+        return [
+            self.sockets[task_id]
+            for task_id in running
+            if task_id in self.sockets and self.sockets[task_id].ports
+        ]
+
+    async def create(self, flags="-p 8000:80", image="web:0", replicas=3):
+        result = await self.run(
+            f"service create -d --no-resolve-image --name web --replicas {replicas} {flags} {image}"
+        )
+        assert result.status == 0
+        await asyncio.sleep(15 + int(image.partition(":")[2]))
+        self.fewest = math.inf
+
+    async def update(self, image, flags=""):
+        return await self.run(f"service update --no-resolve-image --image {image} {flags} web")
+
+    async def output(self, line):
+        result = await self.run(line)
+        return result.stdout + result.stderr
+
+
+@asynccontextmanager
+async def site(_name, directory, managers=1, **case):
+    async with operating(directory, managers=managers, workers=1) as operator:
+        made = Site(operator)
+        made.case = case
+        programs = asyncio.create_task(made.run_programs())
+        with pytest.MonkeyPatch.context() as patch:
+            simulate_sockets(patch, made.sockets_of)
+            try:
+                yield made
+                assert operator.world.invariants.violations == []
+            finally:
+                programs.cancel()
+                sys.stdout.write("\n".join(operator.story))
+
+
+@story(
+    site,
+    {"flags": "-p 8000:80", "fewest": 2},
+    {"flags": "", "fewest": 2},
+    {"flags": "-p 8000:80 --update-order start-first --rollback-order start-first", "fewest": 3},
+    {"flags": "-p 8000:80 --max-unavailable 1 --update-parallelism 3", "fewest": 2},
+    {"flags": "-p 8000:80 --no-port-check", "fewest": 0},
+)
+async def test_an_update_and_its_rollback_wait_for_slow_starters(site):
+    site.is_called = True
+    await site.create(site.case["flags"], "web:35")
+
+    result = await site.update("web:40")
+    assert result.status == (await site.run("service rollback web")).status == 0
+
+    assert site.fewest == site.case["fewest"]
+    if site.fewest:
+        assert "port 80" in result.stdout + result.stderr and len(site.listening()) >= 3
+
+
+@story(site, managers=3)
+async def test_a_start_of_four_minutes_is_listed_as_stalled_and_outlasts_restarts_of_all_daemons(site):
+    await site.create(replicas=2)
+    await site.update("web:240", "-d")
+    await asyncio.sleep(100)
+    assert (await site.run("status")).status == 0
+    await asyncio.sleep(30)
+    assert "The update of web is stalled" in await site.output("status")
+    assert "awaits port 80" in await site.output("service ps web")
+
+    for name in site.world.hosts:
+        site.world.crash(name)
+        site.world.start(name)
+        await asyncio.sleep(10)
+    await asyncio.sleep(340)
+
+    assert "update completed" in await site.output("service inspect web")
+    assert (site.fewest, len(site.sockets)) == (1, 4)
+
+
+@story(
+    site,
+    {"image": "loopback:0", "seconds": 60, "cause": "127.0.0.1:80"},
+    {"image": "moved:0", "seconds": 600, "cause": "listens on 8080"},
+)
+async def test_a_release_that_never_listens_costs_one_replica_and_the_next_release_replaces_it_first(site):
+    await site.create()
+    began = site.world.time()
+
+    result = await site.update(site.case["image"])
+
+    assert result.status == 1 and site.case["cause"] in result.stderr
+    assert 0 < site.world.time() - began - site.case["seconds"] < 15
+    assert len(site.operator.running()) == 3
+    assert (await site.update("web:20")).status == 0
+    assert site.fewest == 2
+
+
+@story(site, {"order": "stop-first", "fewest": 2}, {"order": "start-first", "fewest": 3})
+async def test_a_release_on_loopback_is_rolled_back(site):
+    await site.create(
+        f"-p 8000:80 --update-failure-action rollback --update-order {site.case['order']}", "web:20"
+    )
+
+    result = await site.update("loopback:0")
+
+    assert result.status == 1 and "was rolled back" in result.stderr
+    assert (site.fewest, len(site.listening())) == (site.case["fewest"], 3)
+
+
+@story(site, {"seconds": 20}, {"seconds": 80})
+async def test_the_flag_lets_a_waiting_or_paused_update_go_on(site):
+    await site.create()
+    await site.update("loopback:0", "-d")
+    await asyncio.sleep(site.case["seconds"])
+
+    assert (await site.run("service update --no-port-check web")).status == 0
+    assert (len(site.sockets), (await site.run("status")).status) == (6, 0)
+
+
+@story(site)
+async def test_a_drain_and_a_rebalance_wait_for_slow_starters(site):
+    await site.create(image="web:40", replicas=2)
+
+    await site.run("node update --availability drain w0")
+    await asyncio.sleep(60)
+    await site.run("node update --availability active w0")
+
+    assert "Moved 1 task" in await site.output("service rebalance")
+    assert site.fewest == 2
+
+
+@story(
+    site,
+    {"old": "worker:0", "new": "worker:1", "flags": "-p 8000:80", "is_called": False},
+    {"old": "web:0", "new": "worker:0", "flags": "-p 8000:80/udp", "is_called": False},
+    {"old": "web:0", "new": "worker:0", "flags": "", "is_called": False},
+    {"old": "random:0", "new": "random:1", "flags": "", "is_called": True},
+    {"old": "random:0", "new": "random:1", "flags": "--replicas 1", "is_called": True},
+    {"old": "standby:0", "new": "standby:1", "flags": "-p 8000:80", "is_called": True},
+)
+async def test_nothing_is_expected_of_workers_udp_unused_or_random_ports_and_standbys(site):
+    site.is_called = site.case["is_called"]
+    await site.create(site.case["flags"], site.case["old"])
+    began = site.world.time()
+
+    assert (await site.update(site.case["new"])).status == 0
+    assert site.world.time() - began < 25
+    assert (await site.run("status")).status == 0
+
+
+@story(site)
+async def test_the_port_of_a_single_replica_is_forgotten_if_added_ones_prove_to_be_standbys(site):
+    await site.create(image="standby:0", replicas=1)
+
+    result = await site.run("service scale web=2")
+    await asyncio.sleep(600)
+
+    assert result.status == 0 and "Warning: web.2: not ready" in result.stderr
+    assert all(map(is_ready, site.operator.running()))
+
+
+@story(site)
+async def test_a_new_target_of_a_published_port_is_awaited(site):
+    await site.create()
+
+    assert (await site.update("moved:40", "--publish-rm 80 --publish-add 8000:8080")).status == 0
+    assert site.fewest == 2
+
+
+@story(site)
+async def test_an_unpublished_service_that_listens_elsewhere_goes_on_with_a_warning(site):
+    site.is_called = True
+    await site.create("")
+
+    result = await site.update("moved:0")
+
+    assert result.status == 0 and "no longer on port 80" in result.stderr
+    assert "Warning" not in (await site.update("moved:1")).stderr
+
+
+@story(site)
+async def test_a_node_that_reports_no_ports_holds_nothing_back(site):
+    site.unobserved_nodes.add("w0")
+    await site.create(replicas=4)
+
+    assert (await site.update("web:20")).status == 0
+    assert all(task.expected_ports.required == [80] for task in site.operator.running())
+
+
+@story(site)
+async def test_status_names_replicas_that_stop_listening_and_nothing_is_written_meanwhile(site):
+    await site.create()
+    first, *others = site.listening()
+
+    first.ports.clear()
+    await asyncio.sleep(5)
+    assert "web has 2 of 3 ready" in await site.output("status")
+    before = [task.version.index for task in site.operator.running()]
+    await asyncio.sleep(100)
+    assert [task.version.index for task in site.operator.running()] == before
+
+    for sockets in others:
+        sockets.ports.clear()
+    await asyncio.sleep(5)
+    assert "web no longer answers" in await site.output("status")
+
+    for sockets in (first, *others):
+        sockets.ports.add(80)
+    await asyncio.sleep(5)
+    assert ((await site.run("status")).status, len(site.sockets)) == (0, 3)
+
+
+@story(site)
+async def test_an_update_begins_with_the_replica_that_is_not_ready(site):
+    await site.create(replicas=2)
+    last = max(site.operator.running(), key=lambda task: task.slot)
+    site.sockets[last.id].ports.clear()
+    await asyncio.sleep(5)
+
+    assert (await site.update("web:20")).status == 0
+    assert site.fewest == 1

@@ -1,0 +1,97 @@
+"""The check of one port, against the sockets of the real kernel."""
+
+import socket
+import struct
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from swarmlet.agent.ports.check import STALL_SECONDS, PortCheck, PortState
+from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
+from swarmlet.api import pb
+from swarmlet.runtime.procfs import OWN_NAMESPACE
+
+ADDRESS = "127.0.0.77"
+
+
+@pytest.fixture
+def listener():
+    with socket.create_server((ADDRESS, 0)) as listening:
+        listening.setblocking(False)
+        yield listening
+
+
+@pytest.fixture
+async def sockets():
+    with ExitStack() as files:
+        opened = TaskSockets(pb.Task(), OWN_NAMESPACE, ADDRESS)
+        assert await opened.open(files) and opened.has_table
+        yield opened
+
+
+def poller(sockets, listener, *, needs_probe=True):
+    """Returns a function that polls the port, each time after the longest pause that a queue may make."""
+    port = listener.getsockname()[1]
+    check = PortCheck(sockets, port, PortState.CLOSED, needs_probe=needs_probe, is_routed=False)
+    polls = iter(range(1000))
+
+    async def poll():
+        await check.poll(next(polls) * STALL_SECONDS)
+        return check.state
+
+    return poll
+
+
+@pytest.mark.parametrize("defer_seconds", [0, 60], ids=["plain", "TCP_DEFER_ACCEPT"])
+async def test_a_port_is_open_once_its_only_probe_was_accepted(sockets, listener, defer_seconds):
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, defer_seconds)
+    poll = poller(sockets, listener)
+    assert {await poll() for _ in range(5)} == {PortState.STALLED}
+
+    with listener.accept()[0]:
+        assert {await poll() for _ in range(200)} == {PortState.OPEN}
+
+    with pytest.raises(BlockingIOError):
+        listener.accept()
+    listener.close()
+    assert await poll() is PortState.CLOSED
+
+
+async def test_a_listener_on_another_address_does_not_count(sockets):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert await poller(sockets, listener)() is PortState.CLOSED
+
+
+@pytest.mark.parametrize("arrivals", [1, 3])
+async def test_a_queue_that_never_shrinks_is_fine_while_it_moves(sockets, listener, arrivals):
+    poll = poller(sockets, listener, needs_probe=False)
+    socket.create_connection(listener.getsockname()).close()
+    for _ in range(10):
+        for _ in range(arrivals):
+            socket.create_connection(listener.getsockname()).close()
+        listener.accept()[0].close()
+        assert await poll() is PortState.OPEN
+
+    assert [await poll() for _ in range(3)][-1] is PortState.STALLED
+    listener.accept()[0].close()
+    assert await poll() is PortState.OPEN
+
+
+async def test_clients_that_give_up_are_no_sign_of_life(sockets, listener):
+    poll, states = poller(sockets, listener, needs_probe=False), []
+
+    for _ in range(8):
+        with socket.create_connection(listener.getsockname()) as client:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            states.append(await poll())
+
+    assert set(states[2:]) == {PortState.STALLED}
+
+
+async def test_a_container_on_the_network_of_its_host_is_not_observed():
+    controller = SimpleNamespace(network_namespace=lambda: Path("/nowhere/docker/netns/default"))
+
+    async with open_sockets(pb.Task(), controller) as sockets:
+        assert sockets is None
