@@ -76,6 +76,7 @@ nav:
   - Reference:
       - reference/services.md
       - reference/updates.md
+      - reference/readiness.md
       - reference/compose.md
       - reference/compose-commands.md
       - reference/interrupted.md
