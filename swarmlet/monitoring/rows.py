@@ -28,6 +28,8 @@ from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.volumes import describe_mark, volume_names
 from swarmlet.store.volumes import ignores_claims
 
+FAILS_HEALTH_CHECK = "the task fails its health check"
+
 Row = dict[str, Any]
 
 _STAGES = {pb.ROLLOUT_STAGE_PRE_START: "pre_start", pb.ROLLOUT_STAGE_CANARY: "canary"}
@@ -232,7 +234,9 @@ def task_row(task: pb.Task) -> Row:
         "volumes": volume_names(task),
         "waits": seconds(task.start_after) if task.desired_state == pb.TASK_STATE_READY else 0,
     }
-    if is_running(task) and status.HasField("not_ready"):
+    if is_running(task) and status.health_error:
+        row["notReady"] = {"reason": FAILS_HEALTH_CHECK, "since": seconds(task.updated_at), "graceSeconds": 0}
+    elif is_running(task) and status.HasField("not_ready"):
         row["notReady"] = {
             "reason": status.not_ready.reason,
             "since": seconds(in_state_since(task) if status.not_ready.is_starting else task.updated_at),

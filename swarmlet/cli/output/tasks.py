@@ -120,7 +120,7 @@ def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime, stopping
     if is_running(task) and task.status.HasField("not_ready"):
         reason = f"not ready: {task.status.not_ready.reason}"
         wait_reason = summarize_not_ready(task.status) if truncate else reason
-    error = "; ".join(filter(None, (task.status.err, wait_reason)))
+    error = "; ".join(filter(None, (task.status.err, task.status.health_error, wait_reason)))
     error = error or ("waits for its backup" if is_stopped else _why_it_waits(task, now))
     error = ellipsis(error, _ERROR_WIDTH) if truncate else error
     since = (now - in_state_since(task).ToDatetime(tzinfo=UTC)).total_seconds()

@@ -21,6 +21,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.output.screen import Display, display_for
 from swarmlet.cli.wait.last_lines import last_lines
+from swarmlet.cli.wait.killed_tasks import KilledTasks
 from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
@@ -151,6 +152,7 @@ class ServiceWaiter:
         self._unknown_since = 0.0
         self._heard_at = 0.0
         self._is_slow = False
+        self._killed = KilledTasks()
         self.services: dict[str, PendingService] = {}
         """By id."""
 
@@ -229,6 +231,8 @@ class ServiceWaiter:
         awaited = self.services.get(concerned)
         if awaited is None or awaited.is_over:
             return
+        if event.object.HasField("task"):
+            self._killed.observe(event.object.task)
         try:
             awaited.convergence.take(event)
         except NotConverged as error:
@@ -284,7 +288,7 @@ class ServiceWaiter:
 
     def conclude(self, others: Iterable[str] = (), *, quiet: bool = False) -> None:
         """Prints warnings and URLs. Raises one CliError for the services that failed, and `others`."""
-        warnings: list[str] = []
+        warnings = list(self._killed.warnings())
         routed = set()
         for service_id, awaited in self.services.items():
             warnings += awaited.publication.warnings if awaited.publication else ()

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from swarmlet.monitoring.problems.detection import CRITICAL, LATE_REASON, WARNING, Problem
-from swarmlet.monitoring.rows import Row
+from swarmlet.monitoring.rows import FAILS_HEALTH_CHECK, Row
 from swarmlet.rules.task_errors import format_failures, together
 
 _ADVICE = "Make the program listen on 0.0.0.0, or correct the route's port."
@@ -60,6 +60,12 @@ def _not_ready_problem(service: Row, tasks: Collection[Row], now: float) -> Prob
         f'See "swarmlet service logs {name}"; "swarmlet service restart {name}" replaces its tasks. '
         f'If this is intended, as in a standby, run "swarmlet service update --no-port-check {name}".'
     )
+    if all(reason == FAILS_HEALTH_CHECK for _, reason in reasons):
+        title = f"{name} has {ready} of {len(running)} ready"
+        advice = (
+            f'"swarmlet service ps --no-trunc {name}" shows what the check has printed. '
+            "Unhealthy tasks are replaced one at a time."
+        )
     since = min(task["notReady"]["since"] for task in late)
     reason = format_failures(together(reasons))
     severity = WARNING if ready else CRITICAL

@@ -15,7 +15,7 @@ from swarmlet.api.taskstate import is_occupying
 from swarmlet.client import attention
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
-from tests.simulated import Behaviour
+from tests.simulated import Behaviour, NoProxy
 
 CREATE = "service create --no-resolve-image --name db"
 UPDATE = "service update --no-resolve-image"
@@ -54,6 +54,29 @@ def exit_code(operator, task):
 
 
 # ---- stop settings
+
+
+@story(swarm, {"case": f"{UPDATE} --image ok:2 db"}, {"case": "service scale db=0"})
+async def test_a_command_reports_only_the_tasks_that_were_killed_while_it_waited(operator):
+    await succeeds(operator, f"{CREATE} --replicas 2 ok:1")
+
+    assert "2 tasks of db did not exit within 10s" in await succeeds(operator, operator.case)
+    assert "killed" not in await succeeds(operator, f"{UPDATE} --force --stop-grace-period 20s db")
+
+
+@story(swarm, {"case": (10, 4, 4)}, {"case": (10, 99, 10)}, {"case": (60, 99, 30)}, stop_seconds=8.0)
+async def test_open_requests_delay_the_signal_within_limits_and_leave_the_whole_period(operator):
+    period, request_seconds, delay = operator.case
+    await succeeds(operator, f"{CREATE} --stop-grace-period {period}s ok:1")
+    (old,) = operator.running()
+
+    with mock.patch.object(NoProxy, "wait_for_requests", lambda *_: asyncio.sleep(request_seconds)):
+        await succeeds(operator, f"{UPDATE} --detach --force db")
+        await asyncio.sleep(delay + 7)
+        assert exit_code(operator, old) is None
+        await asyncio.sleep(3)
+
+    assert exit_code(operator, old) == 0
 
 
 @story(swarm, {"case": "--force"}, {"case": "--image ok:2 --update-order start-first"})

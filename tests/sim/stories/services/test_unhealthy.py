@@ -59,6 +59,8 @@ async def test_two_replicas_outlast_their_database_a_new_leader_and_restarted_da
 
     assert alive(operator, tasks) == tasks[1:]
     assert not any(map(is_ready, operator.running()))
+    assert "fails its health check" in operator.problems()[0].reason
+    assert (await operator.run("service ps --no-trunc -f desired-state=running db")).stdout.count(ERROR) >= 2
 
     start_as(operator, Behaviour())
     set_health(operator, tasks[1:], "")
@@ -166,3 +168,26 @@ async def test_a_task_that_a_partition_has_made_unhealthy_does_not_displace_its_
     await asyncio.sleep(30)
 
     assert alive(operator, [task, stand_in]) == [stand_in]
+
+
+@story(replicas)
+async def test_a_good_release_replaces_unhealthy_replicas(operator):
+    start_as(operator, NEVER_HEALTHY)
+    set_health(operator, operator.running(), ERROR)
+    await asyncio.sleep(30)
+    start_as(operator, Behaviour(start_seconds=10))
+
+    await succeeds(operator, f"{UPDATE} --image ok:2 db")
+
+    assert sum(map(is_ready, operator.running())) == 3
+
+
+@story(replicas)
+async def test_a_command_does_not_count_unhealthy_replicas_as_converged(operator):
+    start_as(operator, Behaviour(start_seconds=10))
+    set_health(operator, operator.running(), ERROR)
+    await asyncio.sleep(1)
+
+    await succeeds(operator, "service scale db=4")
+
+    assert sum(map(is_ready, operator.running())) == 4
