@@ -277,7 +277,6 @@ def _replace_spec(service: pb.Service, spec: pb.ServiceSpec) -> None:
 def _resume(service: pb.Service, now: datetime) -> None:
     """Starts a paused update again, with a first batch. Earlier failures are known, and no longer count."""
     first_spec_version = service.update_status.first_spec_version
-    service.last_good.CopyFrom(_last_good(service))
     _start(service, now)
     service.update_status.first_spec_version = first_spec_version
 

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from swarmlet.api.features import FEATURE_LEVEL
 from tests.released import sources
 
 STACK = "services: {web: {image: none, command: sleep 3600, environment: {V: '%s'}, stop_signal: SIGKILL}}"
@@ -44,7 +45,7 @@ def deploy(node, release, source=sources.ROOT):
     return node.swarmlet("service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Env}}", "shop_web")
 
 
-@pytest.mark.parametrize(("is_leader_old", "level"), [(True, 7), (False, 8)])
+@pytest.mark.parametrize(("is_leader_old", "level"), [(True, 7), (False, FEATURE_LEVEL)])
 def test_clients_of_both_versions_deploy_in_turn(daemons, released, monkeypatch, is_leader_old, level):
     # Python looks into the current folder first.
     monkeypatch.chdir(daemons.directory)

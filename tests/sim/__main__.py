@@ -7,6 +7,7 @@ clusters, with `--kind placement` one in which services with every rule of place
 drained, updated and scaled during faults, with `--kind gaps` one of gaps, pauses and slow
 syncs, in which no task may stop without need,
 with `--kind release` one of harmless changes while a bad release rolls out,
+with `--kind bad-releases` a series of bad releases with default settings,
 with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
 by turns. Prints a line per violating seed with the command that replays it, then totals.

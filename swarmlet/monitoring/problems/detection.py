@@ -305,6 +305,7 @@ def service_problem(
     is_undoable = is_caused_by_update(service, health, now)
     budget = service["budgetWait"] or {"isStalled": False}
     rolling = _ROLLING.get(update["state"])
+    deploy_advice = f'"swarmlet service logs {name}" shows what its tasks have printed. {_DEPLOY_ADVICE}'
     stalled = {each for each in waits if rolling and now >= each.wait.stalled_at}
 
     def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
@@ -332,7 +333,7 @@ def service_problem(
         )
 
     def rollback_problem(title: str, since: float, reason: str) -> Problem:
-        found = problem(WARNING, title, since, reason, _DEPLOY_ADVICE)
+        found = problem(WARNING, title, since, reason, deploy_advice)
         return replace(found, cause_id=f"rollback {update['started']}", evidence=None)
 
     is_short = health.running + health.completed < health.wanted
@@ -345,7 +346,7 @@ def service_problem(
         what = "rollback" if update["state"] == "rollback_paused" else "update"
         title = f"The {what} of {name} is paused, {count}"
         reason = _failure(service["image"], update["message"])
-        found = problem(severity, title, update["started"], reason, _DEPLOY_ADVICE)
+        found = problem(severity, title, update["started"], reason, deploy_advice)
         return replace(found, cause_id=f"{update['state']} {update['started']}", evidence=Evidence.FAILED)
     if update.get("stage") == "pre_start" and not health.running and not health.starting:
         # A first deployment: its tasks are not due yet.
@@ -367,8 +368,8 @@ def service_problem(
         advice = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""
         found = problem(WARNING, f"{title}, {count}", update["started"] if rolling else now, "", advice)
         return replace(found, cause_id=f"stalled {update['started']}", evidence=None)
-    if service["undo"]:
-        # Only an automatic rollback leaves no previous spec; a user's own is no problem.
+    if service["undo"] and not update["failure"]:
+        # A user's own rollback is no problem. Early releases store no failure, but leave no previous spec.
         return None
     if update["state"] == "rollback_started":
         title = f"The update of {name} failed and is being rolled back, {count}"

@@ -1,19 +1,17 @@
-"""What `route ls` and updates say about the tasks behind a route."""
+"""What `route ls` says about the tasks behind a route."""
 
-from copy import deepcopy
 from unittest.mock import Mock
 
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.resources.routes import Routes, interruption_warnings, route_status
+from swarmlet.control.resources.routes import Routes, route_status
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 
 ROUTE = pb.Route(host="shop.test", target_port=8080)
 CLOSED = pb.ClosedPorts(ports=[8080], listening=["80"])
 PROBLEM = "web.1: nothing accepts connections on port 8080 (the task listens on 80)"
-START_FIRST = pb.UpdateConfig(parallelism=1, order=pb.UPDATE_ORDER_START_FIRST)
 
 
 def routed(**fields):
@@ -64,47 +62,3 @@ async def test_a_node_that_does_not_check_the_ports_of_its_tasks_is_named(level,
     assert (
         any(text.startswith("old does not check that tasks listen") for text in response.warnings) is is_named
     )
-
-
-def warnings_of(service, *, image="image:2"):
-    tasks = [task_of(service, slot + 1) for slot in range(service.spec.mode.replicated.replicas)]
-    cluster, spec = a_cluster(), deepcopy(service.spec)
-    cluster.feature_level = FEATURE_LEVEL
-    spec.task_template.container_spec.image = image or spec.task_template.container_spec.image
-    return interruption_warnings(make_store(cluster, service, *tasks).view, spec)
-
-
-@pytest.mark.parametrize(
-    ("fields", "cure"),
-    [
-        ({"replicas": 1}, "--update-order start-first"),
-        ({"replicas": 3, "update_config": pb.UpdateConfig(parallelism=0)}, "--update-parallelism 1"),
-        ({"replicas": 2, "update_config": pb.UpdateConfig(parallelism=2)}, "--update-parallelism 1"),
-    ],
-)
-def test_an_update_that_stops_all_tasks_first_warns_with_the_cure(fields, cure):
-    (warning,) = warnings_of(routed(**fields))
-
-    assert warning.startswith("the update of web interrupts https://shop.test: ")
-    assert cure in warning
-
-
-def test_start_first_is_no_cure_for_a_task_with_a_pinned_volume():
-    service = routed(replicas=1, update_config=START_FIRST)
-    service.spec.task_template.container_spec.mounts.add(
-        type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
-    )
-    service.spec.task_template.placement.pin_volumes = True
-
-    (warning,) = warnings_of(service)
-
-    assert "must release volume data" in warning
-    assert "start-first" not in warning
-
-
-def test_an_update_that_interrupts_no_route_does_not_warn():
-    assert not warnings_of(routed(replicas=2))
-    assert not warnings_of(routed(replicas=1, update_config=START_FIRST))
-    assert not warnings_of(routed(replicas=1), image="")
-    assert not warnings_of(routed(replicas=3, update_config=pb.UpdateConfig(), canary={"tasks": 1}))
-    assert not warnings_of(a_service(replicas=1))

@@ -35,6 +35,8 @@ STACK = "m"
 SHARE = "/mnt/nas"
 """Where all hosts have mounted a file server."""
 LATE_CRASH_SECONDS = 25.0
+CRASH_SECONDS = {"early": 4.0, "looping": 8.0, "late": LATE_CRASH_SECONDS}
+"""The images that crash, with the time for which they run."""
 HARMLESS_CHANGES = (
     "--replicas 4",
     "--replicas 2",
@@ -48,7 +50,7 @@ _AT_REST = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROL
 
 
 class MemberEngine(VolumeEngine):
-    """Also knows the images "late", which crashes after 25 s, and "slowstop". "ok" takes 1 s to start."""
+    """Also knows the images of `CRASH_SECONDS`, and "slowstop". "ok" takes 1 s to start."""
 
     async def describe(self) -> pb.NodeDescription:
         description = await super().describe()
@@ -57,8 +59,8 @@ class MemberEngine(VolumeEngine):
 
     def _behaviour_of_image(self, task: pb.Task) -> Behaviour:
         match task.spec.container_spec.image.partition(":")[0]:
-            case "late":
-                return Behaviour(start_seconds=1.0, run_seconds=LATE_CRASH_SECONDS, exit_code=1)
+            case kind if kind in CRASH_SECONDS:
+                return Behaviour(start_seconds=1.0, run_seconds=CRASH_SECONDS[kind], exit_code=1)
             case "slowstop":
                 return Behaviour(stop_seconds=3600.0)
             case "ok":

@@ -18,6 +18,7 @@ import structlog
 
 from tests.sim.harness.operators import operator_mutants
 from tests.sim.harness.raft import mutants
+from tests.sim.harness.runs.badreleaseruns import bad_release_schedule, play_bad_releases
 from tests.sim.harness.runs.budgetruns import budget_schedule, play_budget, release_schedule
 from tests.sim.harness.runs.clusterruns import ClusterRun
 from tests.sim.harness.runs.clusterschedule import cluster_schedule
@@ -39,6 +40,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "placement": placement_schedule,
     "budget": budget_schedule,
     "release": release_schedule,
+    "bad-releases": bad_release_schedule,
     "gaps": gap_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
@@ -75,6 +77,7 @@ def play(schedule: Schedule) -> Outcome:
             "placement": _play_cluster,
             "budget": _play_budget,
             "release": _play_budget,
+            "bad-releases": _play_budget,
             "gaps": _play_gaps,
             "operator": _play_operator,
             "project": _play_operator,
@@ -123,7 +126,8 @@ def _play_gaps(schedule: Schedule) -> Outcome:
 
 
 def _play_budget(schedule: Schedule) -> Outcome:
-    operator = run_virtually(lambda: play_budget(schedule))
+    player = play_bad_releases if schedule.kind == "bad-releases" else play_budget
+    operator = run_virtually(lambda: player(schedule))
     checker, stops = operator.world.invariants, operator.checker.stops
     return Outcome(
         schedule.kind,

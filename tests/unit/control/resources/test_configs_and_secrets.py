@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument, NotFound
 from swarmlet.api.ids import ID_LENGTH
-from tests.builders import a_config, a_job, a_secret, a_service
+from tests.builders import a_config, a_job, a_secret, a_service, a_task
 from tests.unit.control.fakes import Desk, make_desk, updated, with_image
 
 KINDS = ("config", "secret")
@@ -282,7 +282,7 @@ async def test_a_rollback_takes_back_new_data_with_the_image_that_followed_at_on
     """`stack deploy` changes both, and the old image may not understand the new data."""
     held = held_of(kind)
     web = using(kind, "web", held)
-    desk = make_desk(held, web)
+    desk = make_desk(held, web, a_task(web))
     await update(desk, kind, data=b"new")
     web = await updated(desk, web, with_image(desk.store.view.services.get(web.id) or web, "web:2"))
 

@@ -210,7 +210,7 @@ async def test_a_paused_update_is_resumed_by_an_update_that_changes_nothing() ->
 
     after = await updated(desk, web, web.spec)
 
-    assert not after.HasField("update_status")
+    assert after.update_status.state == pb.UPDATE_STATE_UPDATING
     assert after.spec_version == web.spec_version
     assert not after.HasField("previous_spec")
 

@@ -229,19 +229,14 @@ def test_a_paused_update_that_is_resumed_goes_on_until_something_fails_again() -
         cluster.run(60, until=is_paused(cluster))
         first = cluster.service().update_status
 
-        def resume(tx: Any) -> None:
-            service = pb.Service()
-            service.CopyFrom(cluster.service())
-            service.ClearField("update_status")
-            tx.update(service)
-
         cluster.run(1)
-        cluster.commit(resume)
+        cluster.update_service()
         cluster.settle()
         assert update_state(cluster) == pb.UPDATE_STATE_UPDATING
 
         cluster.run(60, until=is_paused(cluster))
-        assert cluster.service().update_status.message != first.message
+        assert cluster.service().update_status.started_at != first.started_at
+        assert cluster.images().count("image:1") == 4
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -284,16 +279,25 @@ def test_a_failure_before_it_was_noticed_is_counted_by_a_new_leader() -> None:
         assert update_state(cluster) == pb.UPDATE_STATE_PAUSED
 
 
-def test_a_task_that_outlived_the_monitor_does_not_pause_the_update() -> None:
-    with settled(a_web(3, parallelism=1, delay_ns=30 * SECOND)) as cluster:
+@pytest.mark.parametrize(
+    ("config", "end", "expected"),
+    [
+        ({}, pb.TASK_STATE_FAILED, pb.UPDATE_STATE_PAUSED),
+        ({"monitor_ns": 5 * SECOND}, pb.TASK_STATE_FAILED, pb.UPDATE_STATE_PAUSED),
+        ({}, pb.TASK_STATE_COMPLETE, pb.UPDATE_STATE_COMPLETED),
+        ({"monitor_ns": 6 * SECOND}, pb.TASK_STATE_FAILED, pb.UPDATE_STATE_COMPLETED),
+    ],
+)
+def test_after_the_monitor_time_only_a_crash_counts_and_only_by_default(config, end, expected) -> None:
+    with settled(a_web(3, parallelism=1, delay_ns=30 * SECOND, **config)) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(20)
         (first,) = [t for t in cluster.running() if t.spec.container_spec.image == "image:2"]
 
-        cluster.report(first, pb.TASK_STATE_FAILED)
+        cluster.report(first, end)
         cluster.run(120)
 
-        assert update_state(cluster) == pb.UPDATE_STATE_COMPLETED
+        assert update_state(cluster) == expected
 
 
 def test_failures_up_to_the_ratio_are_borne() -> None:
@@ -406,6 +410,7 @@ def test_without_a_previous_revision_a_rollback_is_a_pause() -> None:
             service = pb.Service()
             service.CopyFrom(cluster.service())
             service.ClearField("previous_spec")
+            service.ClearField("last_good")
             tx.update(service)
 
         cluster.commit(forget)

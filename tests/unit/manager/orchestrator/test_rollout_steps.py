@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.rollout import roll_back
+from swarmlet.manager.orchestrator.update_events import fail_update
+from swarmlet.rules.updates import TaskFailed
 from tests.builders import a_config, a_secret, a_service
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.rollout_state import (
@@ -70,7 +71,7 @@ def test_no_slot_is_updated_before_the_pre_start_steps_have_passed():
         "without a node": ([old(), unplaced(new, created=-10)], [2], 20),
         "without a node for long": ([old(), unplaced(new, created=-40)], [2, 3], None),
         "not scheduled yet": ([unplaced(old), new(1, PENDING, node="")], [2], None),
-        "never had room": ([unplaced(old), unplaced(new, created=-10)], [2, 3], None),
+        "never had room": ([unplaced(old), unplaced(new, created=-10)], [2, 3], 20),
         "in its delay": ([gone(), new(ran=-9)], [2], 1),
         "at the end of its delay": ([gone(), new(ran=-10)], [2, 3], None),
         "added, starting": ([new(1, STARTING)], [2, 3], None),
@@ -189,7 +190,7 @@ def test_a_budget_that_is_spent_lets_only_tasks_begin_that_start_first(node, ord
         "monitored": ([gone(), new(), gone(2), new(2, ran=-4)], UPDATING, 1),
         "monitored after two": ([gone(), gone(), new(ran=-4)], UPDATING, 1),
         "monitor over": ([gone(), new(ran=-5)], COMPLETED, None),
-        "added": ([new(ran=-1)], COMPLETED, None),
+        "added": ([new(ran=-1)], UPDATING, 4),
         "restarted": ([gone(), crashed(ran=-50), new(ran=-1)], COMPLETED, None),
         "old task never ran": ([old(1, PENDING, node=""), new()], COMPLETED, None),
         "given up": ([old(), crashed(ended=-4)], UPDATING, 1),
@@ -225,7 +226,9 @@ def test_a_rollback_completes_as_a_rollback():
         "never ran": (crashed(), -100, True),
         "within the monitor": (crashed(ran=-21), -100, True),
         "at the end of the monitor": (crashed(ran=-25), -100, True),
-        "after the monitor": (crashed(ran=-26), -100, False),
+        "after the monitor": (crashed(ran=-26), -100, True),
+        "exit 0 at the end of the monitor": (new(1, pb.TASK_STATE_COMPLETE, ran=-25, ended=-20), -100, True),
+        "exit 0 after the monitor": (new(1, pb.TASK_STATE_COMPLETE, ran=-26, ended=-20), -100, False),
         "as it was resumed": (crashed(), -20, True),
         "before it was resumed": (crashed(), -19, False),
         "interrupted": (crashed(status={"interrupted": True}), -100, False),
@@ -343,8 +346,9 @@ def test_a_failure_does_not_stop_an_update_that_has_begun_since(action, change):
 
 
 def rolled_back(service, *objects, feature_level=7):
+    service.spec.update_config.failure_action = pb.FAILURE_ACTION_ROLLBACK
     state = RolloutState(service, *objects, feature_level=feature_level)
-    return state.commit(roll_back(state.context, "failed"))
+    return state.commit(fail_update(state.context, TaskFailed("failed")))
 
 
 def test_a_rollback_is_a_new_version_of_the_previous_spec():
@@ -361,7 +365,7 @@ def test_nothing_is_rolled_back_without_a_previous_spec():
     service = web()
     service.ClearField("previous_spec")
 
-    assert rolled_back(service).status == service.update_status
+    assert rolled_back(service).status.state == PAUSED
 
 
 ROUTE = {"endpoint_spec": {"routes": [{"host": "shop.test", "target_port": 80}]}}

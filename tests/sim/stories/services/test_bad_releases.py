@@ -1,0 +1,221 @@
+"""What a bad release costs with default settings, where its rollback leads, and what commands say of it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+
+from swarmlet.api import pb
+from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.runs.search import play, schedule_of
+from tests.sim.harness.story import story
+from tests.sim.stories.services.test_updates import CREATE, UPDATE, state_of
+
+WAITING_UPDATE = "service update --no-resolve-image"
+ROLLBACK = "--update-failure-action rollback"
+
+
+async def create(operator, flags=""):
+    result = await operator.run(f"{CREATE} {'' if 'global' in flags else '--replicas 3'} {flags} ok:1")
+    await asyncio.sleep(10)
+    return result
+
+
+def good_tasks(operator):
+    return {task.id for task in operator.running() if task.spec.container_spec.image == "ok:1"}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_bad_releases_cost_one_replica_and_are_rolled_back_to_a_verified_revision(seed):
+    assert play(schedule_of("bad-releases", seed)).violations == []
+
+
+@story(
+    on_workers,
+    {"flags": "", "left": 2},
+    {"flags": "--mode global", "left": 2},
+    {"flags": "--restart-max-attempts 1", "left": 2},
+    {"flags": "--pin-volumes --mount source=d{{.Task.Slot}},target=/d", "left": 2},
+    {"flags": "--update-order start-first", "left": 3},
+)
+async def test_further_attempts_cost_no_further_replica(operator):
+    await create(operator, operator.case["flags"])
+    original = good_tasks(operator)
+
+    for flags in ("--image early:2", "", "--image early:3", "--force"):
+        assert (await operator.run(f"{WAITING_UPDATE} {flags} web")).status == 1
+        # Restarts push the good task out of the slot's history.
+        await asyncio.sleep(67)
+        assert len(good_tasks(operator) & original) == operator.case["left"]
+
+    assert (await operator.run(f"{WAITING_UPDATE} --image ok:2 web")).status == 0
+
+
+@story(on_workers)
+async def test_only_the_first_batch_waits_and_at_most_for_ten_seconds(operator):
+    await create(operator, "--replicas 4 --update-monitor 1m")
+
+    await operator.run(f"{WAITING_UPDATE} --image ok:2 web")
+
+    first, second, _, last = sorted(task.running_since.ToSeconds() for task in operator.running())
+    assert 10 <= second - first < 15 and last - second < 10
+
+
+@story(on_workers)
+async def test_while_paused_new_tasks_get_the_good_revision_with_the_present_placement(operator):
+    await create(operator)
+    await operator.run(f"{WAITING_UPDATE} --image early:2 web")
+    crashing = next(task for task in operator.running() if task.id in good_tasks(operator))
+    await operator.run(f"{UPDATE} --constraint-add node.hostname!={crashing.node_id} web")
+
+    scaled = await operator.run("service scale web=5")
+    assert scaled.status == 0 and "stays paused" in scaled.stderr and len(good_tasks(operator)) == 4
+
+    operator.crash_member(operator.running().index(crashing))
+    await asyncio.sleep(10)
+    good = [task for task in operator.running() if task.id in good_tasks(operator)]
+    assert len(good) == 4 and crashing.node_id not in {task.node_id for task in good}
+
+    assert await operator.world.until(lambda: operator.images()["early:2"] == 1, 20)
+    assert (await operator.run("service scale web=2")).status == 0
+    assert operator.images() == {"ok:1": 2} and state_of(operator) == pb.UPDATE_STATE_PAUSED
+
+
+@story(on_workers)
+async def test_a_command_that_names_the_paused_release_fails_and_its_advice_works(operator):
+    await operator.start(limit=None, has_volumes=False, per_node=0)
+    await operator.deploy(image="early:2")
+    before = good_tasks(operator)
+
+    dry = await operator.run(f"{WAITING_UPDATE} --dry-run --replicas 4 m_db")
+    deployed = await operator.deploy(replicas=(4,))
+    updated = await operator.run(f"{WAITING_UPDATE} --image early:2 --label-add build=2 m_db")
+
+    assert "replaced" not in dry.stdout and "1 created" in dry.stdout
+    assert deployed.status == updated.status == 1 and good_tasks(operator) >= before
+    rollback = re.search(r"`swarmlet (service rollback .*?)`", updated.stderr)[1]
+    assert (await operator.run(rollback)).status == 0 and operator.images() == {"ok:1": 4}
+
+
+@story(on_workers, {"fault": "drain"}, {"fault": "power"})
+async def test_a_good_replica_that_loses_its_node_during_the_first_batch_keeps_its_revision(operator):
+    await create(operator)
+    node = operator.running()[-1].node_id
+
+    await operator.run(f"{UPDATE} --image early:2 web")
+    await asyncio.sleep(1)
+    if operator.case["fault"] == "drain":
+        await operator.run(f"node update --availability drain {node}")
+    else:
+        operator.world.crash(node, power=True)
+    await asyncio.sleep(40)
+
+    assert len(good_tasks(operator)) == 2
+
+
+@story(on_workers, *({"second": flags} for flags in ("--image late:3", "--force", "--env-add DEBUG=1")))
+async def test_two_bad_releases_in_a_row_are_rolled_back_to_the_last_good_one(operator):
+    await create(operator, f"--update-monitor 30s {ROLLBACK}")
+    await operator.run(f"{UPDATE} --image late:2 web")
+    await asyncio.sleep(15)
+
+    result = await operator.run(f"{WAITING_UPDATE} {operator.case['second']} web")
+
+    assert result.status == 1 and operator.images() == {"ok:1": 3}
+
+
+@story(on_workers, {"untried": "ok:2", "good": "ok:2"}, {"untried": "early:2", "good": "ok:1"})
+async def test_a_release_to_a_stopped_service_is_good_only_once_it_has_run(operator):
+    await create(operator, ROLLBACK)
+    await operator.run("service scale web=0")
+    await operator.run(f"{WAITING_UPDATE} --image {operator.case['untried']} web")
+    await operator.run("service scale -d web=3")
+    await asyncio.sleep(20)
+
+    await operator.run(f"{WAITING_UPDATE} --image crash:3 web")
+
+    assert operator.images() == {operator.case["good"]: 3}
+
+
+@story(on_workers, {"during": pb.UPDATE_STATE_UPDATING}, {"during": pb.UPDATE_STATE_ROLLBACK_STARTED})
+async def test_constraints_and_labels_survive_a_rollback_and_do_not_hide_it(operator):
+    await create(operator, ROLLBACK)
+    await operator.run(f"{UPDATE} --image early:2 --label-add version=2 web")
+    assert await operator.world.until(lambda: state_of(operator) == operator.case["during"], 30)
+
+    await operator.run(f"{UPDATE} --constraint-add node.hostname!=w0 --label-add team=a web")
+    await operator.until_at_rest()
+
+    assert operator.images() == {"ok:1": 3} and "w0" not in {task.node_id for task in operator.running()}
+    assert operator.services()[0].spec.labels == {"team": "a"}
+    (problem,) = operator.problems()
+    assert "was rolled back" in problem.title and "swarmlet service logs web" in problem.advice
+
+
+@story(on_workers)
+async def test_a_constraint_that_fails_the_update_is_rolled_back_with_it(operator):
+    await create(operator, ROLLBACK)
+    await operator.run(f"{UPDATE} --image ok:2 web")
+
+    result = await operator.run(f"{WAITING_UPDATE} --constraint-add node.hostname==gone web")
+
+    assert "The placement rules that were changed during the update" in result.stderr
+    assert operator.images() == {"ok:1": 3} and state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED
+
+
+@story(on_workers, {"image": "ok:1"}, {"image": "ok:2"})
+async def test_correcting_the_constraint_that_paused_an_update_resumes_it(operator):
+    await create(operator)
+    image = operator.case["image"]
+    await operator.run(f"{WAITING_UPDATE} --image {image} --constraint-add node.hostname==gone web")
+    assert state_of(operator) == pb.UPDATE_STATE_PAUSED
+
+    flags = "--constraint-rm node.hostname==gone --constraint-add node.hostname==w1"
+    assert (await operator.run(f"{WAITING_UPDATE} {flags} web")).status == 0
+
+    assert operator.images() == {image: 3} and {task.node_id for task in operator.running()} == {"w1"}
+
+
+@story(on_workers)
+async def test_deploying_the_good_file_again_clears_the_rollback(operator):
+    await operator.start(limit=None, has_volumes=False, failure_action="rollback")
+    assert (await operator.deploy(image="early:2")).status == 1
+
+    assert (await operator.deploy(image="ok:1")).status == 0
+
+    assert state_of(operator) == pb.UPDATE_STATE_NONE and operator.problems() == []
+
+
+@story(on_workers)
+async def test_a_crash_loop_that_outlasts_the_monitor_time_ends_the_command(operator):
+    await create(operator, "--update-failure-action continue --update-delay 3s")
+
+    result = await operator.run(f"{WAITING_UPDATE} --wait-timeout 30s --image looping:2 web")
+
+    assert result.status == 1 and "Gave up waiting" in result.stderr
+
+
+@story(on_workers)
+async def test_start_first_is_not_advised_where_pinned_volumes_prevent_it(operator):
+    flags = "--max-unavailable 0 --pin-volumes --mount source=d{{.Task.Slot}},target=/d"
+
+    created = await create(operator, flags)
+
+    assert "it must release volume" in created.stderr and "start-first" not in created.stderr
+
+
+@story(on_workers)
+async def test_downtime_is_announced_and_following_the_advice_avoids_it(operator):
+    await create(operator, "--replicas 1 --publish 8080:80")
+    result = await operator.run(f"{UPDATE} --image ok:2 web")
+    assert "the update of web interrupts port 8080" in result.stderr
+    await operator.until_at_rest()
+    operator.count_from_now()
+
+    advice = re.search(r"use (--\S+ \S+)", result.stderr)[1]
+    result = await operator.run(f"{UPDATE} {advice} --image ok:3 web")
+    await operator.until_at_rest()
+
+    assert result.stderr == "" and operator.fewest == 1
