@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from swarmlet.api.v1 import specs_pb2 as swarmlet_dot_api_dot_v1_dot_specs__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18swarmlet/api/v1/ca.proto\x12\x0bswarmlet.v1\x1a\x1bswarmlet/api/v1/specs.proto\"\x1b\n\x19GetRootCertificateRequest\"5\n\x1aGetRootCertificateResponse\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\x0c\"\xde\x01\n\x17IssueCertificateRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0f\n\x07\x63sr_pem\x18\x02 \x01(\x0c\x12\x33\n\x0c\x61vailability\x18\x03 \x01(\x0e\x32\x1d.swarmlet.v1.NodeAvailability\x12\x10\n\x08hostname\x18\x04 \x01(\t\x12\x19\n\x11\x61\x64vertise_address\x18\x05 \x01(\t\x12\x15\n\rfeature_level\x18\x06 \x01(\r\x12*\n\x07renewal\x18\x07 \x01(\x0b\x32\x19.swarmlet.v1.RenewalProof\"I\n\x0cRenewalProof\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\x0c\x12\x11\n\tsignature\x18\x02 \x01(\x0c\x12\r\n\x05token\x18\x03 \x01(\t\":\n\x0bManagerLock\x12\x12\n\nunlock_key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63luster_version\x18\x02 \x01(\x04\"\xa9\x02\n\x18IssueCertificateResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmlet.v1.NodeRole\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x03 \x01(\x0c\x12\x19\n\x11manager_addresses\x18\x04 \x03(\t\x12\x12\n\ncluster_id\x18\x05 \x01(\t\x12\x18\n\x10observed_address\x18\x06 \x01(\t\x12\x19\n\x11trusted_roots_pem\x18\x07 \x01(\x0c\x12.\n\x0cmanager_lock\x18\x08 \x01(\x0b\x32\x18.swarmlet.v1.ManagerLock\x12\x15\n\rfeature_level\x18\t \x01(\r\x12\x13\n\x0b\x66ormer_note\x18\n \x01(\t\"*\n\x17RenewCertificateRequest\x12\x0f\n\x07\x63sr_pem\x18\x01 \x01(\x0c\"\xa3\x01\n\x18RenewCertificateResponse\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\x0c\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmlet.v1.NodeRole\x12\x19\n\x11trusted_roots_pem\x18\x03 \x01(\x0c\x12.\n\x0cmanager_lock\x18\x04 \x01(\x0b\x32\x18.swarmlet.v1.ManagerLock\"\x11\n\x0fWithdrawRequest\"\x12\n\x10WithdrawResponse2\x83\x02\n\x0c\x43\x65rtificates\x12T\n\x05Issue\x12$.swarmlet.v1.IssueCertificateRequest\x1a%.swarmlet.v1.IssueCertificateResponse\x12T\n\x05Renew\x12$.swarmlet.v1.RenewCertificateRequest\x1a%.swarmlet.v1.RenewCertificateResponse\x12G\n\x08Withdraw\x12\x1c.swarmlet.v1.WithdrawRequest\x1a\x1d.swarmlet.v1.WithdrawResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18swarmlet/api/v1/ca.proto\x12\x0bswarmlet.v1\x1a\x1bswarmlet/api/v1/specs.proto\"\x1b\n\x19GetRootCertificateRequest\"5\n\x1aGetRootCertificateResponse\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\x0c\"\xde\x01\n\x17IssueCertificateRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0f\n\x07\x63sr_pem\x18\x02 \x01(\x0c\x12\x33\n\x0c\x61vailability\x18\x03 \x01(\x0e\x32\x1d.swarmlet.v1.NodeAvailability\x12\x10\n\x08hostname\x18\x04 \x01(\t\x12\x19\n\x11\x61\x64vertise_address\x18\x05 \x01(\t\x12\x15\n\rfeature_level\x18\x06 \x01(\r\x12*\n\x07renewal\x18\x07 \x01(\x0b\x32\x19.swarmlet.v1.RenewalProof\"I\n\x0cRenewalProof\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\x0c\x12\x11\n\tsignature\x18\x02 \x01(\x0c\x12\r\n\x05token\x18\x03 \x01(\t\":\n\x0bManagerLock\x12\x12\n\nunlock_key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63luster_version\x18\x02 \x01(\x04\"\xc0\x02\n\x18IssueCertificateResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmlet.v1.NodeRole\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x03 \x01(\x0c\x12\x19\n\x11manager_addresses\x18\x04 \x03(\t\x12\x12\n\ncluster_id\x18\x05 \x01(\t\x12\x18\n\x10observed_address\x18\x06 \x01(\t\x12\x19\n\x11trusted_roots_pem\x18\x07 \x01(\x0c\x12.\n\x0cmanager_lock\x18\x08 \x01(\x0b\x32\x18.swarmlet.v1.ManagerLock\x12\x15\n\rfeature_level\x18\t \x01(\r\x12\x13\n\x0b\x66ormer_note\x18\n \x01(\t\x12\x15\n\x0cpeer_address\x18\x96\x01 \x01(\t\"*\n\x17RenewCertificateRequest\x12\x0f\n\x07\x63sr_pem\x18\x01 \x01(\x0c\"\xa3\x01\n\x18RenewCertificateResponse\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\x0c\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmlet.v1.NodeRole\x12\x19\n\x11trusted_roots_pem\x18\x03 \x01(\x0c\x12.\n\x0cmanager_lock\x18\x04 \x01(\x0b\x32\x18.swarmlet.v1.ManagerLock\"\x11\n\x0fWithdrawRequest\"\x12\n\x10WithdrawResponse2\x83\x02\n\x0c\x43\x65rtificates\x12T\n\x05Issue\x12$.swarmlet.v1.IssueCertificateRequest\x1a%.swarmlet.v1.IssueCertificateResponse\x12T\n\x05Renew\x12$.swarmlet.v1.RenewCertificateRequest\x1a%.swarmlet.v1.RenewCertificateResponse\x12G\n\x08Withdraw\x12\x1c.swarmlet.v1.WithdrawRequest\x1a\x1d.swarmlet.v1.WithdrawResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,15 +43,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MANAGERLOCK']._serialized_start=454
   _globals['_MANAGERLOCK']._serialized_end=512
   _globals['_ISSUECERTIFICATERESPONSE']._serialized_start=515
-  _globals['_ISSUECERTIFICATERESPONSE']._serialized_end=812
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=814
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=856
-  _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=859
-  _globals['_RENEWCERTIFICATERESPONSE']._serialized_end=1022
-  _globals['_WITHDRAWREQUEST']._serialized_start=1024
-  _globals['_WITHDRAWREQUEST']._serialized_end=1041
-  _globals['_WITHDRAWRESPONSE']._serialized_start=1043
-  _globals['_WITHDRAWRESPONSE']._serialized_end=1061
-  _globals['_CERTIFICATES']._serialized_start=1064
-  _globals['_CERTIFICATES']._serialized_end=1323
+  _globals['_ISSUECERTIFICATERESPONSE']._serialized_end=835
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=837
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=879
+  _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=882
+  _globals['_RENEWCERTIFICATERESPONSE']._serialized_end=1045
+  _globals['_WITHDRAWREQUEST']._serialized_start=1047
+  _globals['_WITHDRAWREQUEST']._serialized_end=1064
+  _globals['_WITHDRAWRESPONSE']._serialized_start=1066
+  _globals['_WITHDRAWRESPONSE']._serialized_end=1084
+  _globals['_CERTIFICATES']._serialized_start=1087
+  _globals['_CERTIFICATES']._serialized_end=1346
 # @@protoc_insertion_point(module_scope)

@@ -167,6 +167,7 @@ class IssueCertificateResponse(_message.Message):
     MANAGER_LOCK_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FORMER_NOTE_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     certificate_pem: _builtins.bytes
@@ -180,13 +181,15 @@ class IssueCertificateResponse(_message.Message):
     """The swarm's; 0 from managers that know none above 2."""
     former_note: _builtins.str
     """What to do about other entries that may be the joiner's host; empty if there are none."""
+    peer_address: _builtins.str
+    """The IP address from which the manager has received the request."""
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The managers' mutual-TLS addresses."""
 
     @_builtins.property
     def manager_lock(self) -> Global___ManagerLock:
-        """For managers only, as in the next message."""
+        """Only for a manager that joins. Never for a renewal by proof, which can be replayed."""
 
     def __init__(
         self,
@@ -201,10 +204,11 @@ class IssueCertificateResponse(_message.Message):
         manager_lock: Global___ManagerLock | None = ...,
         feature_level: _builtins.int = ...,
         former_note: _builtins.str = ...,
+        peer_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["manager_lock", b"manager_lock"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "former_note", b"former_note", "manager_addresses", b"manager_addresses", "manager_lock", b"manager_lock", "node_id", b"node_id", "observed_address", b"observed_address", "role", b"role", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "former_note", b"former_note", "manager_addresses", b"manager_addresses", "manager_lock", b"manager_lock", "node_id", b"node_id", "observed_address", b"observed_address", "peer_address", b"peer_address", "role", b"role", "trusted_roots_pem", b"trusted_roots_pem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
