@@ -3543,6 +3543,7 @@ class NetworkFinding(_message.Message):
     NETWORK_ID_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
+    PORT_COUNT_FIELD_NUMBER: _builtins.int
     severity: Global___FindingSeverity.ValueType
     kind: _builtins.str
     """A word for programs: "udp-dropped", "mtu", "fdb" ..."""
@@ -3551,6 +3552,8 @@ class NetworkFinding(_message.Message):
     network_id: _builtins.str
     text: _builtins.str
     advice: _builtins.str
+    port_count: _builtins.int
+    """How many published ports it is about, if they are a range."""
     def __init__(
         self,
         *,
@@ -3560,10 +3563,11 @@ class NetworkFinding(_message.Message):
         network_id: _builtins.str = ...,
         text: _builtins.str = ...,
         advice: _builtins.str = ...,
+        port_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "kind", b"kind", "network_id", b"network_id", "node_id", b"node_id", "severity", b"severity", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "kind", b"kind", "network_id", b"network_id", "node_id", b"node_id", "port_count", b"port_count", "severity", b"severity", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3625,6 +3625,7 @@ class Network(_message.Message):
     SHARE_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     NODE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    FORMER_VIRTUAL_IPS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     node_feature_level: _builtins.int
     """The feature level that a node must know to get tasks on this network."""
@@ -3654,6 +3655,10 @@ class Network(_message.Message):
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressLease]:
         """Like the share."""
 
+    @_builtins.property
+    def former_virtual_ips(self) -> _containers.RepeatedCompositeFieldContainer[Global___FormerVirtualIP]:
+        """Of removed services, the oldest first. A new service of the same name gets its address back."""
+
     def __init__(
         self,
         *,
@@ -3668,14 +3673,38 @@ class Network(_message.Message):
         share: Global___NodeShare | None = ...,
         leases: _abc.Iterable[Global___AddressLease] | None = ...,
         node_feature_level: _builtins.int = ...,
+        former_virtual_ips: _abc.Iterable[Global___FormerVirtualIP] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "ipam_options", b"ipam_options", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "id", b"id", "ipam_options", b"ipam_options", "leases", b"leases", "next_places", b"next_places", "node_feature_level", b"node_feature_level", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "former_virtual_ips", b"former_virtual_ips", "id", b"id", "ipam_options", b"ipam_options", "leases", b"leases", "next_places", b"next_places", "node_feature_level", b"node_feature_level", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Network: _TypeAlias = Network  # noqa: Y015
+
+@_typing.final
+class FormerVirtualIP(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    ADDR_FIELD_NUMBER: _builtins.int
+    service_name: _builtins.str
+    addr: _builtins.str
+    """With prefix length."""
+    def __init__(
+        self,
+        *,
+        service_name: _builtins.str = ...,
+        addr: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addr", b"addr", "service_name", b"service_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FormerVirtualIP: _TypeAlias = FormerVirtualIP  # noqa: Y015
 
 @_typing.final
 class Secret(_message.Message):
