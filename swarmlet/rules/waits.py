@@ -20,6 +20,7 @@ NO_NODE_SECONDS = 30.0
 """After this time without a node that can run it, an update's new task has failed."""
 STALL_SECONDS = 300.0
 """How long a node may take for one step of a task, such as a pull, before its update counts as stalled."""
+NOT_READY = "is not ready: "
 
 Stopping = Mapping[tuple[str, Key], pb.Task]
 """By service and slot."""
@@ -62,7 +63,7 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
     host, stalled_at = hostname(task.node_id), status.timestamp.seconds + STALL_SECONDS
     if awaits_ports(task):
         stalled_at = in_state_since(task).seconds + readiness.stall_seconds(task)
-        return Wait(f"is not ready: {status.not_ready.reason}", host, stalled_at=stalled_at)
+        return Wait(NOT_READY + status.not_ready.reason, host, stalled_at=stalled_at)
     if status.wait_reason:
         return Wait(status.wait_reason, host, stalled_at=stalled_at)
     if status.state == pb.TASK_STATE_STARTING:

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness import fresh_lab
+from benchmarks.harness import Board, fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster, hosts, processes
@@ -160,3 +160,30 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
     # Each manager answers from its own state.
     reported = {site.commands.swarmlet("service", "inspect", "web", node=name) for name in (drained, *others)}
     assert len(reported) == 1
+
+
+@pytest.mark.slow
+async def test_slow_starters_are_updated_on_nodes_and_by_leaders_of_both_builds(site: UpgradeLab) -> None:
+    old = await site.lab.leader()
+    new = sorted(site.of_previous_build() - {old})
+    await site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "15s")
+    for name in new:
+        await site.upgrade(name)
+    server = ("sh", "-c", f"sleep ${{DELAY:-0}}; exec {' '.join(SERVER)}")
+    flags = ("--publish", "8080:80", "--replicas-max-per-node", "1", "--stop-grace-period", "1s")
+    await asyncio.to_thread(partial(site.commands.create, "web", *flags, IMAGE, *server, replicas=3))
+    assert await site.lab.leader() == old
+    await site.swarmlet("service", "update", "--env-add", "DELAY=1", "web")
+
+    await site.swarmlet("node", "demote", old, node=new[0])
+    site.commands.host = site.lab.layout.node(new[0]).host
+    async with Board(site.lab) as board:
+        await board.listen_without(old)
+        await board.until(lambda: any(service.known_ports.listening for service in board.services.values()))
+        await site.swarmlet("service", "update", "--env-add", "DELAY=8", "web")
+        tasks = board.running(*board.services)
+
+    awaited = {
+        board.nodes[task.node_id].description.hostname for task in tasks if task.HasField("ready_since")
+    }
+    assert len(tasks) == 3 and awaited >= set(new)

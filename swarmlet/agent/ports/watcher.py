@@ -110,7 +110,7 @@ class PortWatcher:
         if age_seconds < QUICK_START_SECONDS:
             if self._is_starting:
                 return POLL_SECONDS_MIN
-            if discovery.published - discovery.listening:
+            if discovery.listening != discovery.published | discovery.called:
                 return POLL_SECONDS_ALERT
         is_alert = self._is_starting or any(check.queue_length for check in self._checks.values())
         return POLL_SECONDS_ALERT if is_alert else POLL_SECONDS_IDLE

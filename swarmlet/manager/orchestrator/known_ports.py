@@ -55,9 +55,12 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         if is_desired(task) and not task.one_off:
             (outdated if revision.is_outdated(task) else current).append(task)
         yield None
-    known = _learn(service, current) if is_verified(service) and not outdated else service.known_ports
     if service.spec.no_port_check:
         known = pb.KnownPorts()
+    elif is_verified(service) and not outdated:
+        known = _learn(service, current)
+    else:
+        known = _with_calls(service.known_ports, outdated)
     if known != service.known_ports:
         yield _store_known(service, known)
         return
@@ -88,6 +91,14 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
         closed.update(port for replica in observed for port in replica.abandoned)
         known.listening[:] = [port for port in known.listening if port not in closed]
     return learn_ports(known, digest, service.spec.endpoint_spec, observed)
+
+
+def _with_calls(known: pb.KnownPorts, old_tasks: Sequence[pb.Task]) -> pb.KnownPorts:
+    """Adds the ports that were first called after an update had begun."""
+    called = set(known.called).union(*(task.status.observed_ports.called for task in old_tasks))
+    updated = deepcopy(known)
+    updated.called[:] = sorted(called.intersection(known.listening))
+    return updated
 
 
 @edit

@@ -25,7 +25,7 @@ from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.memory import NO_ROOM, is_oom_error
 from swarmlet.rules.slot_tasks import Phase, SlotTasks, is_lost
 from swarmlet.rules.volumes import volume_names
-from swarmlet.rules.waits import Wait
+from swarmlet.rules.waits import NOT_READY, Wait
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
@@ -314,7 +314,8 @@ def service_problem(
             reported.append(health.reason)
         # Why a task has no node is its error, and so the reason already.
         causes = (each for each in waits if each in stalled or not each.wait.is_routine)
-        reported += [each.sentence for each in causes if each.wait.hostname][:WAITS_MAX]
+        news = (task for task in causes if task.wait.cause.removeprefix(NOT_READY) not in reason)
+        reported += [task.sentence for task in news if task.wait.hostname][:WAITS_MAX]
         if budget["isStalled"]:
             reported.append(f"{budget['reason']}.")
         undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""

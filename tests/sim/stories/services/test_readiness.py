@@ -275,3 +275,39 @@ async def test_an_update_begins_with_the_replica_that_is_not_ready(site):
 
     assert (await site.update("web:20")).status == 0
     assert site.fewest == 1
+
+
+@story(site)
+async def test_a_port_that_is_first_called_during_the_update_is_awaited(site):
+    await site.create("")
+    old = site.listening()
+
+    await site.update("web:30", "-d")
+    for sockets in old:
+        sockets.called.add(80)
+    await asyncio.sleep(120)
+
+    assert (site.fewest, len(site.sockets)) == (2, 6)
+
+
+@story(site)
+async def test_a_release_that_closes_its_port_again_replaces_no_second_replica(site):
+    await site.create()
+
+    await site.update("web:1", "-d")
+    assert await site.world.until(
+        lambda: len(site.sockets) == 4 and [*site.sockets.values()][-1].probes, seconds=30
+    )
+    await asyncio.sleep(1)
+    [*site.sockets.values()][-1].ports.clear()
+    await asyncio.sleep(610)
+
+    assert "The update of web is paused" in await site.output("status")
+    assert len(site.sockets) == 4
+
+
+@story(site)
+async def test_the_compose_key_turns_the_check_off(site):
+    await site.operator.start(replicas=(1,), has_volumes=False, extension={"no_port_check": True})
+
+    assert [task.expected_ports.is_disabled for task in site.operator.running()] == [True]
