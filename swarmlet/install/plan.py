@@ -260,7 +260,7 @@ def _make_parents(path: Path) -> None:
 def _remove(*paths: Path) -> None:
     for path in paths:
         path.unlink()
-        if path.parent.name.endswith((".service.d", ".socket.d")):
+        if path.parent.name.endswith((".service.d", ".socket.d", ".slice.d")):
             with contextlib.suppress(OSError):
                 path.parent.rmdir()
 

@@ -28,19 +28,30 @@ _AS_DOCKER_FILES: Final = {
     _UNITS / _AS_DOCKER: _AS_DOCKER,
     _UNITS / "swarmlet.service.d/as-docker.conf": "as-docker.conf",
 }
+_PROTECTED_MIB: Final = {_SERVICE: 160, "docker.service": 80, "containerd.service": 50}
+"""What each needs to respond. More would also protect its file cache, at the expense of tasks."""
+_MEMORY_FILES: Final = {
+    _UNITS / f"{unit}.d/10-swarmlet-memory.conf": (
+        "# From `swarmlet system install`: the kernel must not evict the daemon and the engine for a task.\n"
+        f"[{unit.partition('.')[2].title()}]\nMemoryMin={mib}M\n"
+    )
+    # A unit is protected only as far as its slice is.
+    for unit, mib in {**_PROTECTED_MIB, "system.slice": sum(_PROTECTED_MIB.values())}.items()
+}
+"""A reload applies them to running units. Their names sort first, so that a user's own settings win."""
 _SCRIPTS: Final = Path("/etc/init.d")
 _PID_FILE: Final = Path("/run/swarmlet.pid")
 
 
 class Systemd:
-    paths: Final = (_UNITS / _SERVICE, _UNITS / _SOCKET, *_AS_DOCKER_FILES)
+    paths: Final = (_UNITS / _SERVICE, _UNITS / _SOCKET, *_MEMORY_FILES, *_AS_DOCKER_FILES)
     log: Final = "journalctl -u swarmlet"
 
     def files(self, flags: DaemonFlags, *, as_docker: bool) -> dict[Path, str]:
         listen = "\n".join(f"ListenStream={str(path).replace('%', '%%')}" for path in flags.sockets)
         sockets = Template(packaged(_SOCKET)).substitute(listen=listen, group=flags.group or "root")
         more = {path: packaged(name) for path, name in _AS_DOCKER_FILES.items() if as_docker}
-        return {_UNITS / _SERVICE: packaged(_SERVICE), _UNITS / _SOCKET: sockets, **more}
+        return {_UNITS / _SERVICE: packaged(_SERVICE), _UNITS / _SOCKET: sockets, **_MEMORY_FILES, **more}
 
     def is_as_docker(self) -> bool:
         """Whether --as-docker was given before, even if that run did not finish."""
