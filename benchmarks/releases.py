@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import importlib.util
+import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Sequence
@@ -178,6 +179,7 @@ async def measure_release(cluster: Cluster, name: str, rate: float, report: Repo
                 resolv_conf=Path(resolv_conf.name),
             ) as by_name,
         ):
+            print(f"{name}: updating", file=sys.stderr)
             began = monotonic()
             status, output = await cluster.attempt("service", "update", "--quiet", *changes, name)
             seconds = monotonic() - began
@@ -219,7 +221,9 @@ def measure_under_qemu(options: argparse.Namespace, report: Report) -> None:
 async def measure(options: argparse.Namespace, report: Report) -> None:
     mount_flags()
     if options.ipvs:
-        await asyncio.to_thread(measure_under_qemu, options, report)
+        # Not in a thread, so that an interrupt ends the virtual machine.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        measure_under_qemu(options, report)
         return
     if options.inside:
         await asyncio.to_thread(prepare_kernel)

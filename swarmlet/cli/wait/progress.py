@@ -20,8 +20,8 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.output.screen import Display, display_for
-from swarmlet.cli.wait.last_lines import last_lines
 from swarmlet.cli.wait.killed_tasks import KilledTasks
+from swarmlet.cli.wait.last_lines import last_lines
 from swarmlet.cli.wait.published_ports import PortWaiter, readiness_warnings
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.cli.wait.urls import show_urls
