@@ -86,6 +86,7 @@ nav:
       - reference/volumes.md
       - reference/backups.md
       - reference/nodes.md
+      - reference/memory.md
       - reference/ssh.md
       - reference/events.md
       - reference/metrics.md

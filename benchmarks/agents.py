@@ -117,9 +117,11 @@ class Runtime(SimulatedRuntime):
 
 
 def an_agent(node_id: str, link: ManagerLink, runtime: str) -> Agent:
+    simulated = Runtime(node_id, runtime)
     return Agent(
         node_id=node_id,
-        runtime=Runtime(node_id, runtime),
+        runtime=simulated,
+        measure_memory=simulated.measure_memory,
         link=link,
         network=NoProxy(),
         now=now,
