@@ -266,7 +266,7 @@ def test_a_constraint_that_no_node_meets_is_told_in_service_ps(calm: Commands) -
 
 
 def test_a_published_port_is_given_only_once(calm: Commands) -> None:
-    calm.create("first", "--publish", "18090:80", "x", "sleep", "100")
+    calm.create("first", "--no-port-check", "--publish", "18090:80", "x", "sleep", "100")
 
     output = calm.swarmlet(
         "service", "create", "--name", "second", "--publish", "18090:80", "x", "sleep", "100", fails=True
