@@ -92,8 +92,7 @@ def compare(
         for engine in others:
             list(engine.load_image(first.get_image(image)))
         services = {name: Service(connect(url), image) for name, url in managers.items()}
-        # With start-first, Swarmlet keeps each old task for 2 s on purpose, so that has no target.
-        for order, target in (("stop-first", 0.8), ("start-first", None)):
+        for order, target in (("stop-first", 0.5), ("start-first", 1.1)):
             config = UpdateConfig(parallelism=options.parallelism, monitor=MONITOR_NS, order=order)
             rounds = [
                 [service.update(config) for service in services.values()] for _ in range(options.rounds)

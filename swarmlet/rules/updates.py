@@ -18,7 +18,14 @@ from typing import assert_never
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.updatestate import CANNOT_ROLL_BACK, PAUSED, UNFINISHED, UPDATING, is_rolling_back
+from swarmlet.api.updatestate import (
+    CANNOT_ROLL_BACK,
+    PAUSED,
+    ROLLED_BACK,
+    UNFINISHED,
+    UPDATING,
+    is_rolling_back,
+)
 from swarmlet.rules.revision import is_held_back, note_new_data, revision_digest
 from swarmlet.rules.spec_changes import Change, carry_over, classify
 
@@ -283,10 +290,15 @@ def _resume(service: pb.Service, now: datetime) -> None:
 
 def _request_rollback(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     """Starts a rollback to the spec. A job only gets the spec, because jobs have no rolling updates."""
+    # After a failure or a rollback, any revision but the good one may be the very release that has failed.
+    may_have_failed = service.update_status.state in (*UNFINISHED, *ROLLED_BACK)
     if spec != service.spec:
         _supersede(service, spec)
-    if not is_job(spec.mode):
-        _reset_status(service, pb.UPDATE_STATE_ROLLBACK_STARTED, "manually requested rollback", now)
+    if is_job(spec.mode):
+        return
+    _reset_status(service, pb.UPDATE_STATE_ROLLBACK_STARTED, "manually requested rollback", now)
+    if may_have_failed:
+        _await_first_batch(service)
 
 
 def _promote(service: pb.Service, now: datetime) -> None:
@@ -315,6 +327,11 @@ def _start(service: pb.Service, now: datetime) -> None:
     else:
         service.previous_spec.CopyFrom(last_good_spec(service))
     _reset_status(service, pb.UPDATE_STATE_UPDATING, IN_PROGRESS, now)
+    _await_first_batch(service)
+
+
+def _await_first_batch(service: pb.Service) -> None:
+    """Makes the first batch a canary, unless the tasks are to run the last good release."""
     if classify(last_good_spec(service), service.spec) is Change.RELEASE:
         service.update_status.first_batch = pb.FIRST_BATCH_AWAITED
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.updatestate import ROLLED_BACK, is_rolling_back
-from swarmlet.control.resources.revisions import with_present_safeguards
+from swarmlet.control.resources.revisions import number_before, with_present_safeguards
 from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
 from swarmlet.rules.writers import rollout_configs, stop_first_flags
 from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
@@ -85,7 +85,12 @@ async def plan_rollback(
         n for name, each in undone if not histories[name].runs_once for n in each.deployment.dependents
     }
     specs, numbers, problems = [], {}, []
-    for name, number in {name: each.number - 1 for name, each in reversed(undone)}.items():
+    for name, first_undone in dict(reversed(undone)).items():
+        number = number_before(first_undone)
+        if first_undone.last_good_number and not histories[name].runs_once:
+            notes.append(
+                f"service {name} skips revision {first_undone.number - 1}, whose update had not completed"
+            )
         service, entries = histories[name].service, histories[name].entries
         target = next((each.revision for each in entries if each.revision.number == number), None)
         if not number:

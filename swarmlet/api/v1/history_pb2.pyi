@@ -85,6 +85,7 @@ class ServiceRevision(_message.Message):
     NETWORK_NAMES_FIELD_NUMBER: _builtins.int
     OBSTACLE_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    LAST_GOOD_NUMBER_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     number: _builtins.int
     """From 1, per service."""
@@ -93,6 +94,8 @@ class ServiceRevision(_message.Message):
     restores: _builtins.int
     obstacle: _builtins.str
     """Filled in when listed: why the service cannot go back to it; empty if it can."""
+    last_good_number: _builtins.int
+    """If it was made during an unfinished update: the revision from before that update. Else 0."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
         """Either may be absent if the spec is older than the swarm's history."""
@@ -124,10 +127,11 @@ class ServiceRevision(_message.Message):
         network_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         obstacle: _builtins.str = ...,
         deployment: Global___Deployment | None = ...,
+        last_good_number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "is_rollback", b"is_rollback", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "is_rollback", b"is_rollback", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,13 +9,14 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
-from swarmlet.api.updatestate import ROLLED_BACK
+from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
 from swarmlet.control.base import ControlBase
 from swarmlet.control.references import find_named
 from swarmlet.control.revision_changes import is_same_revision, scale_like
 from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
+from swarmlet.rules.updates import is_verified
 from swarmlet.rules.writers import keep_stop_first
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
@@ -60,6 +61,8 @@ def new_revisions(
         author=author,
         network_names=_network_names(view, service.spec),
     )
+    if old is not None and old.update_status.state in UNFINISHED and not is_verified(old):
+        revision.last_good_number = number_before(earlier[-1])
     if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:
         revision.deployment.CopyFrom(request.deployment)
     update = request if isinstance(request, pb.UpdateServiceRequest) else pb.UpdateServiceRequest()
@@ -77,6 +80,11 @@ def new_revisions(
         ]
         revision.restores = update.revision if update.revision in same else max(same, default=0)
     return [*added, revision]
+
+
+def number_before(revision: pb.ServiceRevision) -> int:
+    """Returns the revision that undoes this one, skipping releases that never completed; 0 for the first."""
+    return revision.last_good_number or revision.number - 1
 
 
 def check_deployment(deployment: pb.Deployment) -> None:

@@ -219,3 +219,27 @@ async def test_downtime_is_announced_and_following_the_advice_avoids_it(operator
     await operator.until_at_rest()
 
     assert result.stderr == "" and operator.fewest == 1
+
+
+@story(on_workers, {"second": "early:3"}, {"second": "ok:3"})
+async def test_undoing_a_deployment_skips_the_bad_release_before_it(operator):
+    await operator.start(limit=None, has_volumes=False)
+    for image in ("early:2", operator.case["second"]):
+        await operator.deploy(image=image)
+
+    for _ in range(2):
+        result = await operator.run("stack rollback m")
+        assert result.status == 0 and "skips revision 2" in result.stderr
+        assert operator.images() == {"ok:1": 3}
+
+
+@story(on_workers)
+async def test_a_second_rollback_that_brings_the_bad_release_back_costs_one_replica(operator):
+    await create(operator)
+    await operator.run(f"{WAITING_UPDATE} --image early:2 web")
+    await operator.run("service rollback web")
+
+    assert (await operator.run("service rollback web")).status == 1
+
+    await asyncio.sleep(20)
+    assert len(good_tasks(operator)) == 2
