@@ -10,6 +10,7 @@ from datetime import datetime
 import structlog
 
 from swarmlet.agent.link import ManagerLink
+from swarmlet.agent.ports.udp import mark_closed_udp_ports
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
@@ -82,6 +83,9 @@ class NetworkDiagnostics:
                 if report.asked_ports:
                     ports = self._worker.host_ports()
                     report.ports.extend(await probe_host_ports(ports, examination.service_id, self._address))
+                    for machine in list(self._worker.machines()):
+                        if machine.status.state == machine.desired == pb.TASK_STATE_RUNNING:
+                            await mark_closed_udp_ports(machine.task, machine.controller, report.ports)
                 return report
         except TimeoutError:
             return pb.NetworkReport(

@@ -6,6 +6,7 @@ The tasks are programs here, which the daemons publish.
 from __future__ import annotations
 
 import asyncio
+import socket
 
 from benchmarks.port_changes import changing
 from swarmlet.lab.cluster import Lab
@@ -69,3 +70,31 @@ def test_no_request_is_lost_while_published_ports_change(calm: Commands) -> None
         assert {"tcp, ingress", "tcp, ingress, preserve", "udp, ingress"} <= service.outcomes.keys()
 
     asyncio.run(play())
+
+
+UDP_SERVER = """
+import socket, sys
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind((sys.argv[1], 8053))
+while True:
+    data, client = server.recvfrom(99)
+    server.sendto(bytes([data[0]]), client)
+"""
+
+
+def test_a_udp_server_that_crashes_on_an_empty_datagram_answers_its_first_query(calm: Commands) -> None:
+    output = calm.swarmlet(
+        *("service", "create", "--no-resolve-image", "--name", "strict", "--restart-condition", "none"),
+        *("-p", "18053-18055:8053-8055/udp", "-p", "mode=host,published=18056,target=8053,protocol=udp"),
+        *("strict", "python3", "-c", UDP_SERVER, "{{.Task.Address}}"),
+        errors=True,
+    )
+
+    assert output.count("nothing listens") == 1 and "nothing listens on port 8054-8055/udp" in output
+    (task,) = calm.tasks("strict")
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.settimeout(10)
+        for name, node in calm.status().items():
+            for port in (18053, 18056) if name == task["Node"] else (18053,):
+                client.sendto(b"?", (node["address"], port))
+                assert client.recv(1) == b"?"

@@ -20,6 +20,7 @@ from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.rules.readiness import routed_ports
 from swarmlet.runtime.base import TaskController
 from swarmlet.runtime.procfs import OWN_NAMESPACE
+from swarmlet.util.listeners import sockets_at
 from swarmlet.util.task_set import run_to_completion
 
 CONNECT_SECONDS = 1.0
@@ -56,7 +57,7 @@ async def open_sockets(task: pb.Task, controller: TaskController) -> AsyncIterat
 
 
 class TaskSockets:
-    """The TCP sockets of one task. A process shares the daemon's namespace, and has `own_address` there."""
+    """The sockets of one task. A process shares the daemon's namespace, and has `own_address` there."""
 
     def __init__(self, task: pb.Task, namespace: Path, own_address: str) -> None:
         self._task_id = task.id
@@ -113,6 +114,15 @@ class TaskSockets:
                 or (entry.port in self._ingress_ports and entry.host in ("127.0.0.1", *WILDCARDS))
             ]
         return [entry for entry in entries if entry.host not in (ENGINE_RESOLVER, RESOLVER_ADDRESS)]
+
+    async def udp_listeners(self, ports: set[int]) -> set[int]:
+        """Returns those of the UDP ports at which the task's clients reach a socket."""
+        entries = await self._in_namespace(lambda: sockets_at({("udp", port) for port in ports}))
+        return {
+            entry.number
+            for entry in entries
+            if (entry.overlaps(self._own_address) if self._own_address else not entry.address.is_loopback)
+        }
 
     async def connect(self, port: int) -> Probe | None:
         """Opens a connection and closes it at once. Returns None if that fails.

@@ -129,12 +129,15 @@ class Ipv6Ports:
     async def _refusals(
         self, port: pb.PortConfig, backends: Sequence[Backend], family: socket.AddressFamily
     ) -> list[OSError]:
-        kind = socket.SOCK_DGRAM if port.protocol == pb.PORT_PROTOCOL_UDP else socket.SOCK_STREAM
+        if port.protocol != pb.PORT_PROTOCOL_TCP:
+            return []
 
         async def refusal(backend: Backend) -> OSError | None:
             host = backend.host if family == socket.AF_INET else str(ipv6_of(IPv4Address(backend.host)))
             try:
-                return await refusal_of(self._dialer.socket_of(family, kind), (host, backend.port))
+                return await refusal_of(
+                    self._dialer.socket_of(family, socket.SOCK_STREAM), (host, backend.port)
+                )
             except OSError as error:
                 return error
 

@@ -46,7 +46,7 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, routed_ports
 
 NO_PLACE = "the node has no address on the ingress network yet"
-_REMEDY = "stop that, or publish another port"
+_REMEDY = "stop that, or publish another port, or only on an address that it does not use (host_ip)"
 _UNCHECKED = "the node does not publish it yet"
 
 log = structlog.get_logger(__name__)
@@ -223,10 +223,10 @@ async def probe_published(
         # The kernel balances round robin: this reaches each task once.
         turns = min(count or 1, PROBES_MAX)
         refused = await refusals(port.protocol, [(requested, port.published_port)] * turns)
-        probe.answered = not refused
+        probe.answered = not refused and (count > 0 or port.protocol != pb.PORT_PROTOCOL_UDP)
         if refused and count:
             note_refusal(probe, refused[0])
-        elif refused:
+        elif not probe.answered:
             probe.error = NOBODY if has_place else NO_PLACE
 
     by_daemon = await ports.embedded.diagnose(pb.NetworkExamination(service_id=service_id))

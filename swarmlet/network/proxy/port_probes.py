@@ -1,7 +1,8 @@
 """Probes published ports as a client on the node would use them.
 
-A TCP port answers if it accepts a connection, which is closed at once. A UDP port is sent an empty datagram,
-and counts as answering unless it is refused. An SCTP port always does, and is not probed.
+A TCP port answers if it accepts a connection, which is closed at once. Nothing is sent to a UDP
+or SCTP port: a program would take any datagram for a request, and some crash on an empty one. The agent reads
+its tasks' socket tables instead (`agent.ports.udp`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import asyncio
 import errno
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE
@@ -21,8 +21,6 @@ PORTS_MAX = 500
 """In one report."""
 _AT_ONCE_MAX = 50
 _CONNECT_TIMEOUT_SECONDS = 2.0
-_REFUSAL_TIMEOUT_SECONDS = 0.3
-"""How long to wait for the refusal of a datagram."""
 PROBES_MAX = 8
 """How many of a port's tasks are probed."""
 NOBODY = "no task serves it"
@@ -113,11 +111,11 @@ def note_refusal(probe: pb.PortProbe, error: OSError) -> None:
 
 
 async def _refusal(protocol: pb.PortProtocol.ValueType, host: str, port: int) -> OSError | None:
-    if protocol == pb.PORT_PROTOCOL_SCTP:
+    if protocol != pb.PORT_PROTOCOL_TCP:
         return None
-    kind = socket.SOCK_DGRAM if protocol == pb.PORT_PROTOCOL_UDP else socket.SOCK_STREAM
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind | socket.SOCK_NONBLOCK)
+        made = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     except OSError as error:
         return error
     return await refusal_of(made, (host, port))
@@ -130,11 +128,6 @@ async def refusal_of(made: socket.socket, address: tuple[str, int]) -> OSError |
         with made:
             async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
                 await loop.sock_connect(made, address)
-            if made.type == socket.SOCK_DGRAM:
-                made.send(b"")
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_REFUSAL_TIMEOUT_SECONDS):
-                        await loop.sock_recv(made, 1)
     except TimeoutError:
         return TimeoutError(errno.ETIMEDOUT, f"no answer within {_CONNECT_TIMEOUT_SECONDS:.0f} s")
     except OSError as error:

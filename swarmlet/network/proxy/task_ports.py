@@ -30,9 +30,11 @@ from swarmlet.network.proxy.port_probes import is_here, refusals
 from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.rules.port_targets import ALL_IPV6, is_ipv6_only
+from swarmlet.util.listeners import sockets_at
 
 RELAY_PORTS = range(23000, 24000)
 """Below the ports that the system assigns to outgoing connections."""
+_EXPOSED_AT_ONCE_MAX = 50
 POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
 """Between two checks whether the program listens; longer each time."""
 
@@ -89,7 +91,10 @@ class TaskPorts:
         dialer = self.dialer_of(sandbox, targets) if sandbox and self.dialer_of is not None else None
         held.extend(filter(None, [dialer]))
         exposed = []
-        for address in addresses:
+        exhausted: set[int] = set()
+        for number, address in enumerate(addresses, 1):
+            if number % _EXPOSED_AT_ONCE_MAX == 0:
+                await asyncio.sleep(0)
             found = pb.EndpointAddress()
             found.CopyFrom(address)
             pool = BackendPool(dialer if address.is_ipv6_only else None)
@@ -107,7 +112,7 @@ class TaskPorts:
                     await self._publish(held, ipv6, pool, port, port.host_ip or self._listen_address)
             # In a lab (a node on a loopback address) all nodes share this host.
             if address.address != self._node_address and not _is_loopback(self._node_address):
-                found.port = await self._relay(held, pool, address.protocol)
+                found.port = await self._relay(held, pool, address.protocol, exhausted)
                 found.address = self._node_address
         return exposed
 
@@ -166,18 +171,24 @@ class TaskPorts:
         if self._publishes_ipv6:
             await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
-    async def _relay(self, held: _Held, pool: BackendPool, protocol: pb.PortProtocol.ValueType) -> int:
-        """Listens on the next free relay port; on any if all are taken, although a firewall may block it."""
+    async def _relay(
+        self, held: _Held, pool: BackendPool, protocol: pb.PortProtocol.ValueType, exhausted: set[int]
+    ) -> int:
+        """Listens on the next free relay port; on any if all are taken, although a firewall may block it.
+
+        `exhausted` collects the protocols without a free relay port, so that a range searches only once.
+        """
         host = self._address_for_others()
         # One by one, so that a port that was just given up is the last to be used again: a node that was away
         # may still send clients of another service there.
-        for port in itertools.chain(itertools.islice(self._relay_ports, len(RELAY_PORTS)), (0,)):
+        for port in itertools.islice(self._relay_ports, 0 if protocol in exhausted else len(RELAY_PORTS)):
             try:
                 return await _listen(held, pool, protocol, (host, port), dualstack=True)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-        raise OSError(errno.EADDRINUSE, f"no port is free on {host}")
+        exhausted.add(protocol)
+        return await _listen(held, pool, protocol, (host, 0), dualstack=True)
 
     def _address_for_others(self) -> str:
         """Where to listen for other nodes. Behind a router, as in a cloud, the host lacks `node_address`."""
@@ -187,7 +198,7 @@ class TaskPorts:
         """Publishes the port once the program listens."""
         (program,) = pool.active
         pause_seconds = POLL_SECONDS
-        while await refusals(port.protocol, [(program.host, program.port)]):
+        while not await _is_listening(program, port.protocol):
             await asyncio.sleep(pause_seconds)
             pause_seconds = min(1.5 * pause_seconds, POLL_SECONDS_MAX)
         name = str(PublishedPort(port.protocol, port.published_port))
@@ -202,6 +213,13 @@ class TaskPorts:
         log.info(
             "a port is already in use, by the task's program or another one", port=name, task=program.task_id
         )
+
+
+async def _is_listening(program: Backend, protocol: pb.PortProtocol.ValueType) -> bool:
+    if protocol != pb.PORT_PROTOCOL_UDP:
+        return not await refusals(protocol, [(program.host, program.port)])
+    sockets = await asyncio.to_thread(sockets_at, {("udp", program.port)})
+    return any(entry.is_listener and entry.overlaps(program.host) for entry in sockets)
 
 
 def _release(held: _Held) -> None:

@@ -11,7 +11,6 @@ from swarmlet.api import pb
 from swarmlet.network.proxy import port_probes
 from swarmlet.network.proxy.port_probes import merge_after_repair, probe_host_ports
 from swarmlet.network.proxy.server import PortProxy
-from swarmlet.network.table import EndpointTable
 from tests.freeport import free_port
 from tests.unit.network.servers import HOST, Server, a_table
 
@@ -48,28 +47,8 @@ async def test_a_port_that_somebody_else_has_does_not_answer() -> None:
     await proxy.close()
 
 
-@pytest.mark.parametrize(("bound", "answers"), [(True, True), (False, False)])
-async def test_a_datagram_that_is_refused_is_no_answer(bound: bool, answers: bool) -> None:
-    port = free_port()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as task:
-        task.bind((HOST, 0))
-        number = task.getsockname()[1]
-        if not bound:
-            task.close()
-        config = pb.PortConfig(protocol=pb.PORT_PROTOCOL_UDP, published_port=port, target_port=53)
-        endpoint = pb.TaskEndpoint(task_id="t", state=pb.ENDPOINT_STATE_ACTIVE)
-        endpoint.addresses.add(protocol=config.protocol, target_port=53, address=HOST, port=number)
-        proxy = PortProxy(HOST)
-        await proxy.apply(EndpointTable([pb.ServiceEndpoints(ports=[config], endpoints=[endpoint])]))
-
-        assert (await asked(proxy)).answered == answers
-        await proxy.close()
-
-
 @pytest.mark.parametrize(("host", "family"), [(HOST, socket.AF_INET), ("::1", socket.AF_INET6)])
-async def test_a_datagram_reaches_a_task_on_either_kind_of_address(
-    host: str, family: socket.AddressFamily
-) -> None:
+async def test_a_udp_server_is_sent_nothing(host: str, family: socket.AddressFamily) -> None:
     with socket.socket(family, socket.SOCK_DGRAM) as task:
         task.bind((host, 0))
         number = task.getsockname()[1]
@@ -77,6 +56,8 @@ async def test_a_datagram_reaches_a_task_on_either_kind_of_address(
 
         (probe,) = await probe_host_ports([("dns", port)], "dns", HOST)
 
+        with pytest.raises(BlockingIOError):
+            task.recv(1, socket.MSG_DONTWAIT)
     assert (probe.answered, probe.error) == (True, "")
 
 

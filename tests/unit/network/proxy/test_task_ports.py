@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 
 import pytest
@@ -150,3 +151,21 @@ async def test_a_port_without_a_number_gets_one() -> None:
     assert await get(exposed.host_ports[0].published_port) == b"task"
     proxy.close()
     await server.kill()
+
+
+async def test_a_range_beyond_the_relay_ports_searches_them_once_and_lets_the_loop_run(monkeypatch) -> None:
+    attempts, ticks = [], []
+
+    async def listen(_held, _pool, _protocol, at, **_) -> int:
+        attempts.append(len(ticks))
+        asyncio.get_running_loop().call_soon(ticks.append, at)
+        if at[1]:
+            raise OSError(errno.EADDRINUSE, "in use")
+        return 40000
+
+    monkeypatch.setattr(task_ports, "_listen", listen)
+
+    await TaskPorts(HOST, "192.0.2.1").expose("t", [pb.EndpointAddress(address=HOST, port=1)] * 200)
+
+    assert len(attempts) == len(task_ports.RELAY_PORTS) + 200
+    assert len(set(attempts)) > 1
