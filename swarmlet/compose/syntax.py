@@ -236,16 +236,30 @@ class Ports(Items):
 
         Docker ignores the protocol, and loses 53/tcp beside 53/udp.
         """
-        found = {_published_as(port): port for port in (*base, *later)}
-        return [found[key] for key in sorted(found)]
+        return _override_ports(base, later, _published_as)
 
     def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Merges by published port and host address.
 
         Compose keeps two targets for one published port, and then cannot start the service.
         """
-        found = {(_published_as(port), _own_address(port)): port for port in (*base, *own)}
-        return [found[key] for key in sorted(found)]
+        return _override_ports(base, own, lambda port: (_published_as(port), _own_address(port)))
+
+
+def _override_ports(
+    base: list[dict[str, Any]],
+    later: list[dict[str, Any]],
+    key: Callable[[dict[str, Any]], tuple[object, ...]],
+) -> list[dict[str, Any]]:
+    """Replaces the base's ports by later ones with the same key. Within one list, every address stays."""
+    overridden = set(map(key, later))
+    ports = [port for port in base if key(port) not in overridden] + later
+    unique = {(key(port), _address(port)): port for port in ports}
+    return sorted(unique.values(), key=key)
+
+
+def _address(port: dict[str, Any] | str) -> str:
+    return port.get("host_ip", "") if isinstance(port, dict) else ""
 
 
 def _own_address(port: dict[str, Any] | str) -> str:

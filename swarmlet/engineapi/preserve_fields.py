@@ -39,9 +39,13 @@ def keep_unknown(requested: Message, current: Message, version: Version) -> None
             continue
         elif field.is_repeated:
             key = _KEYS[value[0].DESCRIPTOR.name]
-            before = {key(entry): entry for entry in value}
-            for entry in (each for each in getattr(requested, field.name) if key(each) in before):
-                keep_unknown(entry, before[key(entry)], version)
+            # Entries that look alike to the client, such as one port on two addresses, are paired in order.
+            before: dict[object, list[Message]] = {}
+            for entry in value:
+                before.setdefault(key(entry), []).append(entry)
+            for entry in getattr(requested, field.name):
+                if alike := before.get(key(entry)):
+                    keep_unknown(entry, alike.pop(0) if len(alike) > 1 else alike[0], version)
         # A client that leaves out a mode, or a setting that it has learned, wants all of it gone.
         elif is_given or not (since or field.containing_oneof):
             keep_unknown(getattr(requested, field.name), value, version)

@@ -187,6 +187,9 @@ def _set_ports(service: dict[str, Any], ignored: set[str]) -> None:
             ports.append(port)
         elif {first.get("host_ip"), port.get("host_ip")} & {None, "0.0.0.0", "::"}:
             first.pop("host_ip", None)
+        elif (":" in first["host_ip"]) == (":" in port["host_ip"]):
+            # Validation refuses this, and names the remedy.
+            ports.append(port)
         else:
             ignored.add(f"ports.host_ip {port['host_ip']}")
     service["ports"] = ports

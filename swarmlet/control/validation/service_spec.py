@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from swarmlet.api import pb
+from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import schedule_of, validate_schedule
 from swarmlet.api.modes import is_job
@@ -347,8 +348,26 @@ def _validate_endpoint(endpoint: pb.EndpointSpec) -> None:
         address = port.host_ip if is_on_one else ""
         others = taken[port.protocol, port.published_port]
         if others and (not address or others & {"", address}):
-            raise InvalidArgument("EndpointSpec: duplicate published ports provided")
+            raise InvalidArgument(_describe_duplicate(endpoint, port))
         others.add(address)
+
+
+def _describe_duplicate(endpoint: pb.EndpointSpec, port: pb.PortConfig) -> str:
+    name = f"{port.published_port}/{word_of(pb.PortProtocol, port.protocol)}"
+    text = f"EndpointSpec: duplicate published ports provided: {name}"
+    same = (
+        p for p in endpoint.ports if (p.protocol, p.published_port) == (port.protocol, port.published_port)
+    )
+    first = next(same)
+    if first.host_ip == port.host_ip:
+        return text
+    text += f" on {first.host_ip or 'all addresses'} and {port.host_ip or 'all addresses'}"
+    if first.publish_mode == port.publish_mode == pb.PUBLISH_MODE_HOST:
+        return text
+    return (
+        f"{text}. The routing mesh publishes a port on one address or on all. Remove one of the two, or use "
+        "mode=host, with one service for each node that is constrained to it and names only its addresses"
+    )
 
 
 def _validate_publication(port: pb.PortConfig) -> None:

@@ -105,3 +105,15 @@ def test_the_service_that_extends_wins(base, own, result):
     services = a_project(text, files={"a.env": "A=file\nB=file"}).section("services")
 
     assert services["own"] == services["result"]
+
+
+@pytest.mark.parametrize("key", ["web: {", "child: {extends: web, "])
+def test_merging_drops_no_address_of_a_port(key):
+    base = "web: {image: a, ports: ['192.0.2.1:53:53', '192.0.2.2:53:53']}"
+    later = key + "ports: ['80:80']}"
+    texts = [f"{base}, {later}"] if "extends" in key else [base, later]
+
+    services = a_project(*(f"services: {{{text}}}" for text in texts)).section("services")
+
+    ports = services[key.partition(":")[0]]["ports"]
+    assert [port.get("host_ip") for port in ports] == ["192.0.2.1", "192.0.2.2", None]

@@ -390,3 +390,14 @@ async def test_a_network_without_addresses_such_as_host_is_listed_in_the_endpoin
         shown = await api.get("/services/web")
 
     assert shown["Endpoint"] == {"Spec": {"Mode": "vip"}, "VirtualIPs": [{"NetworkID": host.id}]}
+
+
+def test_a_port_keeps_each_of_its_addresses_through_an_update_by_dockers_client() -> None:
+    current, requested = pb.ServiceSpec(), pb.ServiceSpec()
+    for address in ("192.0.2.1", "192.0.2.2"):
+        port = requested.endpoint_spec.ports.add(published_port=53, publish_mode=pb.PUBLISH_MODE_HOST)
+        current.endpoint_spec.ports.add(host_ip=address).MergeFrom(port)
+
+    preserve_fields(requested, current, (1, 44))
+
+    assert requested == current

@@ -7,7 +7,7 @@ an update without changes does not replace tasks.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -272,9 +272,11 @@ def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb
         return port.published_port, port.target_port, port.protocol, port.publish_mode
 
     kept = without(endpoint.ports, given["publish_rm"], assigned)
-    ports = {identity(port): port for port in kept}
-    for added in given["publish_add"]:
-        ports.update({identity(port): port for port in added})
+    added = [port for flag in given["publish_add"] for port in flag]
+    # A port on all addresses replaces the same port on single ones, and the other way round.
+    replaced = {(identity(port), not port.host_ip) for port in added}
+    kept = [port for port in kept if (identity(port), bool(port.host_ip)) not in replaced]
+    ports = {(identity(port), port.host_ip): port for port in (*kept, *added)}
 
     def in_dockers_order(port: pb.PortConfig) -> str:
         protocol, mode = pb.PortProtocol.Name(port.protocol), pb.PublishMode.Name(port.publish_mode)
@@ -290,15 +292,15 @@ class PortSelector(NamedTuple):
     ports: Sequence[pb.PortConfig]
     is_mode_given: bool
 
-    def among(self, ports: Sequence[pb.PortConfig], named: pb.PortConfig) -> set[int]:
+    def among(self, ports: Mapping[int, pb.PortConfig], named: pb.PortConfig) -> set[int]:
         """The positions of the `ports` that match `named`, which is one of this flag's ports."""
-        found = {number for number, port in enumerate(ports) if self._matches_port(named, port)}
+        found = {number for number, port in ports.items() if self._matches_port(named, port)}
         if found or named.published_port:
             return found
         published = pb.PortConfig()
         published.CopyFrom(named)
         published.published_port = named.target_port
-        for number, port in enumerate(ports):
+        for number, port in ports.items():
             published.target_port = port.target_port
             if self._matches_port(published, port):
                 found.add(number)
@@ -329,10 +331,15 @@ def without(
     chosen. Raises CliError for a port that is not published.
     """
     shown = assigned if len(assigned) == len(ports) else ports
+    # By target and by published number, since both lists may be ranges of thousands.
+    candidates: dict[int, dict[int, pb.PortConfig]] = {}
+    for position, port in enumerate(shown):
+        for number in (port.target_port, port.published_port):
+            candidates.setdefault(number, {})[position] = port
     gone: set[int] = set()
     for removal in removals:
         for named in removal.ports:
-            meant = removal.among(shown, named)
+            meant = removal.among(candidates.get(named.published_port or named.target_port, {}), named)
             if not meant:
                 raise CliError(f"port {removal.text} is not published; {_format_ports(shown)}")
             gone |= meant

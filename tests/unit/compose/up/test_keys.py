@@ -93,6 +93,7 @@ def test_keys_without_a_meaning_on_several_hosts_are_named(tmp_path):
         ("memswap_limit: 1m", "needs a mem_limit"),
         ("security_opt: [what]", 'invalid security_opt: "what"'),
         ("depends_on: [db]", 'depends on undefined service "db"'),
+        ("ports: ['192.0.2.1:53:53', '192.0.2.2:53:53']", "53/tcp on 192.0.2.1 and 192.0.2.2"),
         ("env_file: gone.env", "gone.env: no such file"),
     ],
 )

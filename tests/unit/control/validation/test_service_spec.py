@@ -280,7 +280,7 @@ def a_port(target: int = 80, published: int = 8080, **fields: object) -> pb.Port
         ),
         (
             [a_port(), a_port(target=81)],
-            "EndpointSpec: duplicate published ports provided",
+            "EndpointSpec: duplicate published ports provided: 8080/tcp",
         ),
         (
             [a_port(host_ip="web")],

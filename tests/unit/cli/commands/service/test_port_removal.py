@@ -65,3 +65,24 @@ def test_a_port_that_is_not_published_cannot_be_removed(daemon: FakeDaemon, name
     assert f"port {named} is not published; {reported}" in result.stderr
     assert result.exit_code == 1
     assert not daemon.asked(pb.UpdateServiceRequest)
+
+
+@pytest.mark.parametrize(
+    ("before", "added", "addresses"),
+    [
+        (["192.0.2.1:53:53"], ["192.0.2.2:53:53"], ["192.0.2.1", "192.0.2.2"]),
+        ([], ["192.0.2.1:53:53", "192.0.2.2:53:53"], ["192.0.2.1", "192.0.2.2"]),
+        (["192.0.2.1:53:53", "192.0.2.2:53:53"], ["80:80"], ["192.0.2.1", "192.0.2.2", ""]),
+        (["53:53"], ["192.0.2.1:53:53"], ["192.0.2.1"]),
+        (["192.0.2.1:53:53"], ["53:53"], [""]),
+    ],
+)
+def test_adding_a_port_drops_no_address(
+    daemon: FakeDaemon, before: list[str], added: list[str], addresses: list[str]
+) -> None:
+    publish(daemon, *before)
+
+    daemon.run("service", "update", "-d", *(f"--publish-add={text}" for text in added), "web")
+
+    ports = daemon.asked(pb.UpdateServiceRequest)[-1].spec.endpoint_spec.ports
+    assert [port.host_ip for port in ports] == addresses
