@@ -34,7 +34,7 @@ ROUTER_RETRY_SECONDS = 40.0
 CERTIFICATE_TIMEOUT_SECONDS = 15.0
 """How long the first certificate of a name is waited for, once the routers run."""
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
-"""The pause between requests, doubled each time: kernels report refused datagrams only once a second."""
+"""The pause between requests, doubled each time."""
 _OF_NODES = ("unpublished-port", "no-report")
 _SEE_STATUS = "The cause may be a node or a broken path between nodes: see `swarmlet status` first"
 _ROUTER_REMEDY = (
@@ -117,9 +117,10 @@ class PortWaiter:
             if not (service.endpoint.ports or service.spec.endpoint_spec.ports):
                 return
             faults, warnings = _send_request(client, service)
-            unserved = [text for text, kind in warnings.items() if kind == _OF_TASKS]
+            unserved = [text for text, finding in warnings.items() if finding.kind == _OF_TASKS]
+            closed_count = sum(warnings[text].port_count or 1 for text in unserved)
             waited = time.monotonic() - began
-            self.is_starting = self._awaits_start and len(unserved) >= len(service.spec.endpoint_spec.ports)
+            self.is_starting = self._awaits_start and closed_count >= len(service.spec.endpoint_spec.ports)
             limit_seconds = STARTING_TIMEOUT_SECONDS if self.is_starting else LISTENING_TIMEOUT_SECONDS
             if not faults and (not unserved or running_seconds + waited >= limit_seconds):
                 late = f"{limit_seconds:.0f} s after its start, " if self.is_starting else ""
@@ -152,8 +153,8 @@ def _awaited_hosts(response: pb.ListRoutesResponse, service_id: str) -> list[str
     return [each.route.host for each in own if expects_certificate(each)]
 
 
-def _send_request(client: Client, service: pb.Service) -> tuple[list[str], dict[str, str]]:
-    """The faults of nodes, and those of the service's tasks with their kinds, each once."""
+def _send_request(client: Client, service: pb.Service) -> tuple[list[str], dict[str, pb.NetworkFinding]]:
+    """The faults of nodes, and those of the service's tasks by their texts."""
     if service.HasField("endpoint") and service.endpoint.spec != service.spec.endpoint_spec:
         return [f"service {service.spec.name} has not been given its published ports yet"], {}
     request = pb.DiagnoseNetworksRequest(reference=service.id, published_ports=True)
@@ -164,5 +165,5 @@ def _send_request(client: Client, service: pb.Service) -> tuple[list[str], dict[
     names = hostnames(client) if faults else {}
     return (
         [f"{names.get(finding.node_id, finding.node_id)}: {finding.text}" for finding in faults],
-        {f"{each.text}; {each.advice}": each.kind for each in found if each.kind in _WARNINGS},
+        {f"{each.text}; {each.advice}": each for each in found if each.kind in _WARNINGS},
     )

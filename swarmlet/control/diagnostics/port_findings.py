@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
@@ -24,10 +26,37 @@ _ADVICE = (
 )
 
 
+class _Problem(NamedTuple):
+    describe: Callable[[_Problem, Sequence[pb.PortConfig]], pb.NetworkFinding]
+    service: str
+    reason: str = ""
+    node_id: str = ""
+
+
 def port_findings(
     before: Mapping[str, Published], after: Mapping[str, Published], reports: Sequence[pb.NodeNetworkReport]
 ) -> Iterator[pb.NetworkFinding]:
-    """Ignores ports that changed meanwhile, and nodes whose version cannot test ports."""
+    """Yields one finding for each range of ports with the same problem.
+
+    Ignores ports that changed meanwhile, and nodes whose version cannot test ports.
+    """
+    ranges: dict[tuple[_Problem, int], list[list[pb.PortConfig]]] = defaultdict(list)
+    for problem, port in sorted(_problems(before, after, reports), key=lambda found: _key(found[1])):
+        known = ranges[problem, port.protocol]
+        if known and _follows(known[-1][-1], port):
+            known[-1].append(port)
+        else:
+            known.append([port])
+    for (problem, _), known in ranges.items():
+        for ports in known:
+            finding = problem.describe(problem, ports)
+            finding.port_count = len(ports)
+            yield finding
+
+
+def _problems(
+    before: Mapping[str, Published], after: Mapping[str, Published], reports: Sequence[pb.NodeNetworkReport]
+) -> Iterator[tuple[_Problem, pb.PortConfig]]:
     reported = [of for of in reports if of.report.asked_ports]
     probes = {(of.node_id, p.service_id, *_key(p.port)): p for of in reported for p in of.report.ports}
     for service_id, published in after.items():
@@ -35,20 +64,33 @@ def port_findings(
             found = {of.node_id: probes.get((of.node_id, service_id, *_key(port))) for of in reported}
             current = [probe for probe in found.values() if probe is not None and probe.port == port]
             if any(probe.refused_by_tasks for probe in current):
-                # A datagram that is not refused was perhaps not answered either.
+                # Nodes without a task report every UDP port as answered.
                 some = port.protocol == pb.PORT_PROTOCOL_TCP and any(probe.answered for probe in current)
-                yield _unserved(published, port, some=some)
+                yield _Problem(_unserved, published.name, "not every task" if some else "nothing"), port
             for reason in dict.fromkeys(filter(None, (probe.ipv6_masqueraded for probe in current))):
-                yield _masqueraded(published, port, reason)
+                yield _Problem(_masqueraded, published.name, reason), port
             for of in reported:
                 reason = _why_not(port, found[of.node_id])
                 if reason and not (found[of.node_id] is None and of.report.ports_left_out):
-                    yield _unpublished(of.node_id, published, port, reason)
+                    yield _Problem(_unpublished, published.name, reason, of.node_id), port
+    unchanged = {
+        service_id: set(map(_key, published.ports))
+        for service_id, published in after.items()
+        if before.get(service_id) == published
+    }
     for of in reported:
         for probe in of.report.ports:
-            service = after.get(probe.service_id)
-            if service is not None and before.get(probe.service_id) == service:
-                yield from _node_port_findings(of.node_id, service, probe)
+            if probe.service_id not in unchanged:
+                continue
+            name = after[probe.service_id].name
+            # Only the node knows its ports in host mode.
+            if probe.port.publish_mode != pb.PUBLISH_MODE_HOST:
+                if _key(probe.port) not in unchanged[probe.service_id]:
+                    yield _Problem(_left_over, name, node_id=of.node_id), probe.port
+            elif probe.refused_by_tasks:
+                yield _Problem(_unserved, name, "nothing", of.node_id), probe.port
+            elif not probe.answered:
+                yield _Problem(_unpublished, name, probe.error, of.node_id), probe.port
 
 
 def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[pb.NetworkFinding]:
@@ -69,25 +111,6 @@ def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[p
         )
 
 
-def _node_port_findings(
-    node_id: str, published: Published, probe: pb.PortProbe
-) -> Iterator[pb.NetworkFinding]:
-    """Reports ports in host mode, which only the node knows, and ports that are no longer published."""
-    if probe.port.publish_mode == pb.PUBLISH_MODE_HOST:
-        if probe.refused_by_tasks:
-            yield _unserved(published, probe.port, node_id=node_id)
-        elif not probe.answered:
-            yield _unpublished(node_id, published, probe.port, probe.error)
-    elif not any(_key(port) == _key(probe.port) for port in published.ports):
-        text = f"port {_with_protocol(probe.port, probe.port.published_port)} of {published.name}"
-        yield pb.NetworkFinding(
-            kind=UNPUBLISHED,
-            node_id=node_id,
-            text=f"{text} is still published there, though it was removed",
-            advice=_ADVICE,
-        )
-
-
 def _why_not(port: pb.PortConfig, probe: pb.PortProbe | None) -> str:
     """Why a node's port does not reach the tasks; empty if it does."""
     if probe is None or probe.port != port:
@@ -97,37 +120,43 @@ def _why_not(port: pb.PortConfig, probe: pb.PortProbe | None) -> str:
     return probe.error or "no reason is known"
 
 
-def _unpublished(node_id: str, published: Published, port: pb.PortConfig, reason: str) -> pb.NetworkFinding:
+def _left_over(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
     return pb.NetworkFinding(
         kind=UNPUBLISHED,
-        node_id=node_id,
-        text=f"published port {_with_protocol(port, port.published_port)} of {published.name} "
-        f"does not answer: {reason}",
+        node_id=problem.node_id,
+        text=f"port {_published(ports)} of {problem.service} is still published there, though it was removed",
         advice=_ADVICE,
     )
 
 
-def _unserved(
-    published: Published, port: pb.PortConfig, *, some: bool = False, node_id: str = ""
-) -> pb.NetworkFinding:
-    nothing = "not every task listens" if some else "nothing listens"
+def _unpublished(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
+    return pb.NetworkFinding(
+        kind=UNPUBLISHED,
+        node_id=problem.node_id,
+        text=f"published port {_published(ports)} of {problem.service} does not answer: {problem.reason}",
+        advice=_ADVICE,
+    )
+
+
+def _unserved(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
+    targets = _format_range(ports[0].target_port, ports[-1].target_port, ports[0].protocol)
     return pb.NetworkFinding(
         severity=pb.FINDING_SEVERITY_NOTE,
         kind=UNSERVED,
-        node_id=node_id,
-        text=f"published port {_with_protocol(port, port.published_port)} leads to {published.name}, "
-        f"where {nothing} on port {_with_protocol(port, port.target_port)}",
+        node_id=problem.node_id,
+        text=f"published port {_published(ports)} leads to {problem.service}, "
+        f"where {problem.reason} listens on port {targets}",
         advice="unless the program is still starting, make it listen there, on all addresses (0.0.0.0)",
     )
 
 
-def _masqueraded(published: Published, port: pb.PortConfig, reason: str) -> pb.NetworkFinding:
+def _masqueraded(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
     return pb.NetworkFinding(
         severity=pb.FINDING_SEVERITY_NOTE,
         kind=MASQUERADED,
-        text=f"published port {_with_protocol(port, port.published_port)} of {published.name} has "
-        f"source=preserve, but for clients that come over IPv6 the server sees a node's address: {reason}",
-        advice=f"make the program listen on [::]:{port.target_port}, on nodes that have IPv6, "
+        text=f"published port {_published(ports)} of {problem.service} has source=preserve, "
+        f"but for clients that come over IPv6 the server sees a node's address: {problem.reason}",
+        advice=f"make the program listen on [::]:{ports[0].target_port}, on nodes that have IPv6, "
         "or publish the port on IPv4 only, with host_ip=0.0.0.0",
     )
 
@@ -136,5 +165,14 @@ def _key(port: pb.PortConfig) -> tuple[int, int]:
     return port.protocol, port.published_port
 
 
-def _with_protocol(port: pb.PortConfig, number: int) -> str:
-    return f"{number}/{word_of(pb.PortProtocol, port.protocol)}"
+def _follows(last: pb.PortConfig, port: pb.PortConfig) -> bool:
+    return port.published_port - last.published_port == 1 and port.target_port - last.target_port in (0, 1)
+
+
+def _published(ports: Sequence[pb.PortConfig]) -> str:
+    return _format_range(ports[0].published_port, ports[-1].published_port, ports[0].protocol)
+
+
+def _format_range(first: int, last: int, protocol: pb.PortProtocol.ValueType) -> str:
+    numbers = str(first) if first == last else f"{first}-{last}"
+    return f"{numbers}/{word_of(pb.PortProtocol, protocol)}"

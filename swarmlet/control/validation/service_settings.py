@@ -21,6 +21,8 @@ from swarmlet.transport.addresses import is_ip_address
 HOSTNAME_BYTES_MAX = 64
 """The kernel's limit."""
 FOLLOW_DAYS_MAX = 30
+PUBLISHED_PORTS_MAX = 5_000
+"""A port costs every node two sockets and its rules, or in host mode a process of the engine."""
 _ID = "x" * 25
 
 
@@ -46,6 +48,11 @@ def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
     yield from _of_following(spec)
     yield from _of_resources(task.resources)
     yield from _of_profiles(container.privileges)
+    if (count := len(spec.endpoint_spec.ports)) > PUBLISHED_PORTS_MAX:
+        yield (
+            f"a service can publish at most {PUBLISHED_PORTS_MAX:,} ports, not {count:,}: narrow the range, "
+            "or publish none and use the host's network (--network host)"
+        )
     for server in container.dns_config.nameservers:
         if not is_ip_address(server):
             yield f"invalid DNS server {server!r}: Must be an IP address"

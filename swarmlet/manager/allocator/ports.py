@@ -7,7 +7,9 @@ clashing on a node.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import chain
 
 from swarmlet.api import pb
 from swarmlet.manager.allocator import AllocationError
@@ -34,6 +36,9 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
     avoided = {*_ingress_ports(requested_for), *taken}
     # Host-mode ports: if one was an ingress port too, the routing mesh would take its connections.
     of_hosts = {(port.protocol, port.published_port) for port in requested_for}
+    held = _dynamic_ports(service.endpoint.ports)
+    # A range continues the search where its previous port was found.
+    unsearched: dict[int, Iterator[int]] = defaultdict(lambda: iter(DYNAMIC_PORTS))
     for requested in service.spec.endpoint_spec.ports:
         port = pb.PortConfig()
         port.CopyFrom(requested)
@@ -41,9 +46,11 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
         if requested.publish_mode != pb.PUBLISH_MODE_INGRESS:
             continue
         if not requested.published_port:
-            port.published_port = _keep(requested, service.endpoint.ports, avoided) or _lowest_free(
-                requested, avoided | of_hosts
+            kept = held.get((port.name, port.protocol, port.target_port), [])
+            unused = (
+                number for number in unsearched[port.protocol] if (port.protocol, number) not in of_hosts
             )
+            port.published_port = _first_free(requested, chain(kept, unused), avoided)
             avoided.add((port.protocol, port.published_port))
         holder = taken.get((port.protocol, port.published_port))
         if holder is not None:
@@ -58,22 +65,17 @@ def _ingress_ports(ports: Iterable[pb.PortConfig]) -> Iterator[_Port]:
     return ((p.protocol, p.published_port) for p in routed_ports(ports))
 
 
-def _keep(requested: pb.PortConfig, held: Iterable[pb.PortConfig], avoided: set[_Port]) -> int:
-    """The port that the service already had for the same target, so that it stays; 0: none."""
+def _dynamic_ports(held: Iterable[pb.PortConfig]) -> dict[tuple[str, int, int], list[int]]:
+    """Returns the numbers that a service can keep, by the port's name, protocol and target."""
+    numbers: dict[tuple[str, int, int], list[int]] = defaultdict(list)
     for port in routed_ports(held):
-        is_same = (port.name, port.protocol, port.target_port) == (
-            requested.name,
-            requested.protocol,
-            requested.target_port,
-        )
-        is_free = (port.protocol, port.published_port) not in avoided
-        if is_same and is_free and port.published_port in DYNAMIC_PORTS:
-            return port.published_port
-    return 0
+        if port.published_port in DYNAMIC_PORTS:
+            numbers[port.name, port.protocol, port.target_port].append(port.published_port)
+    return numbers
 
 
-def _lowest_free(requested: pb.PortConfig, avoided: set[_Port]) -> int:
-    for number in DYNAMIC_PORTS:
+def _first_free(requested: pb.PortConfig, candidates: Iterable[int], avoided: set[_Port]) -> int:
+    for number in candidates:
         if (requested.protocol, number) not in avoided:
             return number
     raise AllocationError(

@@ -89,3 +89,17 @@ def test_a_service_without_tasks_has_nobody_who_could_answer() -> None:
     service.endpoint.ports.append(PORT)
 
     assert not read_published(make_store(service).view)
+
+
+def test_a_range_of_ports_is_one_finding() -> None:
+    service = a_service("ftp")
+    node = pb.NodeNetworkReport(node_id="one", report=pb.NetworkReport(asked_ports=True))
+    for number in (21, *range(100, 200)):
+        port = service.endpoint.ports.add(published_port=1000 + number, target_port=number)
+        node.report.ports.add(service_id=service.id, port=port, refused_by_tasks=True)
+    published = read_published(make_store(service, a_task(service, node_id="one")).view)
+
+    assert [(found.port_count, found.text) for found in port_findings(published, published, [node])] == [
+        (1, "published port 1021/tcp leads to ftp, where nothing listens on port 21/tcp"),
+        (100, "published port 1100-1199/tcp leads to ftp, where nothing listens on port 100-199/tcp"),
+    ]
