@@ -152,6 +152,7 @@ class ControlBase(ControlInterface):
                 hide_keys(value)
             case pb.Network():
                 value.ClearField("next_places")
+                value.ClearField("former_virtual_ips")
             case pb.Node():
                 self._set_manager_status(value)
             case _:

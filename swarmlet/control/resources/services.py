@@ -63,6 +63,7 @@ from swarmlet.rules.revision import (
 from swarmlet.rules.secret_variables import variable_value
 from swarmlet.rules.writers import rollback_refusal, single_writer_refusal
 from swarmlet.store.following import add_follow_status
+from swarmlet.store.former_addresses import remember_virtual_ips
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -220,6 +221,7 @@ class Services(ControlBase):
             service = find_named(transaction.view.services, request.service_id)
             check_removable(transaction.view, service)
             save_import_guard(transaction, service.spec)
+            remember_virtual_ips(transaction, service)
             transaction.delete(pb.Service, service.id)
 
         index = await self._commit(request.operation_id, remove)

@@ -3,6 +3,7 @@
 Called by the allocator. The stored objects, found by index, say which addresses are
 taken. Where the search begins is stored with the network, and moves on with every
 address: so a released one is assigned again as late as possible, also by a new leader.
+The virtual IPs of removed services are the last to be given to others.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.manager.allocator import AddressesExhausted, AllocationError
 from swarmlet.manager.allocator.pools import Pool, pool_of
+from swarmlet.store.former_addresses import forget_address, former_address
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -56,7 +58,8 @@ def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> 
     capacities = _capacities(network)
     held = _held(tx.view, network_id)
     given = shared_by(tx, network_id) if networks.takes_standalone_containers(network) else frozenset()
-    if min(pool.capacity for _, pool in _pools(network)) - held <= len(tx.changes):
+    former = {vip.addr for vip in network.former_virtual_ips}
+    if min(pool.capacity for _, pool in _pools(network)) - held - len(former) <= len(tx.changes):
         # Only with so few left could the search come round to an address that this transaction has
         # assigned itself.
         given = given_by(tx, network_id)
@@ -66,11 +69,23 @@ def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> 
         # Networks on a LAN begin without any.
         changed.next_places.extend(0 for number, _ in _pools(network) if number >= len(network.next_places))
         for family in sorted(set(families) & capacities.keys()):
-            found = _next_address(tx.view, changed, family, given)
+            found = _next_address(tx.view, changed, family, given | former)
+            found = found or _next_address(tx.view, changed, family, given)
             if found is None:
                 raise exhausted(network, family)
+            forget_address(changed, found)
             addresses.append(found)
     return addresses
+
+
+def take_virtual_ip(tx: Transaction, network_id: str, family: int, service_name: str) -> str:
+    """Allocates like `take`, but prefers the address that a removed service of this name had."""
+    network = tx.get(pb.Network, network_id) or pb.Network()
+    address = former_address(network, service_name, family)
+    if address is None or is_held(tx.view, network_id, address) or address in given_by(tx, network_id):
+        return take(tx, network_id, [family])[0]
+    # The record stays: it keeps later searches of this transaction, whose view lacks the address, off it.
+    return address
 
 
 def _next_address(view: Tables, network: pb.Network, family: int, given: frozenset[str]) -> str | None:

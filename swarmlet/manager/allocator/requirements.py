@@ -45,7 +45,9 @@ def take_virtual_ips(tx: Transaction, service: pb.Service) -> list[pb.VirtualIP]
     held = _virtual_ips(service)
     return [
         held.get((network.id, family))
-        or pb.VirtualIP(network_id=network.id, addr=addresses.take(tx, network.id, [family])[0])
+        or pb.VirtualIP(
+            network_id=network.id, addr=addresses.take_virtual_ip(tx, network.id, family, service.spec.name)
+        )
         for network, family in _virtual_ip_networks(tx.view, service)
     ]
 
@@ -74,6 +76,7 @@ def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetim
     for network, requested in check_networks(tx.view, task):
         attachment = pb.NetworkAttachment(network=network, aliases=requested.aliases)
         attachment.network.ClearField("next_places")
+        attachment.network.ClearField("former_virtual_ips")
         if networks.has_cluster_addresses(network):
             attachment.addresses.extend(addresses.take(tx, network.id))
         attachments.append(attachment)

@@ -25,7 +25,7 @@ def shown_network(network: pb.Network) -> pb.Network:
     """What nodes are told of a network: nothing that changes with every address that is assigned."""
     shown = pb.Network()
     shown.CopyFrom(network)
-    for field in ("version", "updated_at", "next_places"):
+    for field in ("version", "updated_at", "next_places", "former_virtual_ips"):
         shown.ClearField(field)
     return shown
 

@@ -1,0 +1,40 @@
+"""Remembers the virtual IPs of removed services, because clients such as nginx resolve a name only once.
+
+`control` records them, and the allocator gives them back. They are preferences, not reservations: a network
+without other free addresses assigns them to anybody, and so does a leader of an older version.
+"""
+
+from __future__ import annotations
+
+from swarmlet.api import pb
+from swarmlet.store.store import Transaction
+
+FORMER_ADDRESSES_MAX = 64
+"""Per network, which is written again for every address that is assigned."""
+
+
+def remember_virtual_ips(tx: Transaction, service: pb.Service) -> None:
+    """Records the virtual IPs of a service that is being removed, and forgets the oldest beyond the limit."""
+    for vip in service.endpoint.virtual_ips:
+        network = tx.get(pb.Network, vip.network_id)
+        if network is None or network.spec.ingress:
+            continue
+        with tx.edit(network) as changed:
+            forget_address(changed, vip.addr)
+            changed.former_virtual_ips.add(service_name=service.spec.name, addr=vip.addr)
+            del changed.former_virtual_ips[:-FORMER_ADDRESSES_MAX]
+
+
+def former_address(network: pb.Network, service_name: str, family: int) -> str | None:
+    """Returns the last virtual IP of this IP version that a service of this name had. It may be in use."""
+    for former in reversed(network.former_virtual_ips):
+        if former.service_name == service_name and (6 if ":" in former.addr else 4) == family:
+            return former.addr
+    return None
+
+
+def forget_address(network: pb.Network, address: str) -> None:
+    for position, former in enumerate(network.former_virtual_ips):
+        if former.addr == address:
+            del network.former_virtual_ips[position]
+            return

@@ -1,0 +1,70 @@
+"""The virtual IP of a service that is created again, and published ports that are refused."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.story import story
+
+CREATE = "service create --no-resolve-image --replicas 0"
+
+
+@asynccontextmanager
+async def swarm(_name, directory):
+    async with operating(directory, workers=1) as operator:
+        yield operator
+
+
+async def output(operator, line):
+    result = await operator.run(line)
+    assert result.status == 0, result.stderr
+    return result.stdout
+
+
+async def create(operator, name):
+    """Creates a service on the network `back`, and returns its virtual IPs."""
+    await output(operator, f"{CREATE} --name {name} --network back ok:1")
+    await asyncio.sleep(1)
+    (service,) = json.loads(await output(operator, f"service inspect {name}"))
+    return tuple(vip["Addr"] for vip in service["Endpoint"]["VirtualIPs"])
+
+
+@story(swarm)
+async def test_a_service_that_is_created_again_gets_its_addresses_back(operator):
+    await output(operator, "network create -d overlay --ipv6 --subnet 10.9.0.0/29 --subnet fd00:9::/64 back")
+    before = await create(operator, "api")
+    await output(operator, "service rm api")
+    # More often than the subnet has addresses.
+    await create(operator, "other")
+    for mode in ("dnsrr", "vip") * 5:
+        await output(operator, f"service update --no-resolve-image --endpoint-mode {mode} other")
+        await asyncio.sleep(1)
+
+    assert len(before) == 2
+    assert await create(operator, "api") == before
+
+
+@story(swarm)
+async def test_a_full_network_gives_a_removed_services_address_to_another(operator):
+    await output(operator, "network create -d overlay --subnet 10.9.0.0/29 back")
+    before = {name: await create(operator, name) for name in "abcde"}
+    await output(operator, "service rm a")
+
+    assert await create(operator, "other") == before["a"]
+
+    await output(operator, "service rm b")
+    assert await create(operator, "a") == before["b"]
+
+
+@story(swarm)
+async def test_refused_ports_name_the_remedy(operator):
+    for flags, remedy in (
+        ("-p 10000-20000:10000-20000/udp", "--network host"),
+        ("-p 192.0.2.1:53:53/udp -p 192.0.2.2:53:53/udp", "mode=host"),
+    ):
+        result = await operator.run(f"{CREATE} -d {flags} ok:1")
+
+        assert result.status == 1 and remedy in result.stderr
