@@ -78,10 +78,19 @@ def is_running(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_RUNNING and is_to_run(task.desired_state)
 
 
+def is_unhealthy(task: pb.Task) -> bool:
+    """Whether the task fails its health check, or is being stopped for that."""
+    return bool(task.status.health_error) or task.evicted
+
+
+def is_running_healthy(task: pb.Task) -> bool:
+    """Whether the task runs and is not unhealthy. Unlike `is_ready`, this does not wait for its ports."""
+    return is_running(task) and not is_unhealthy(task)
+
+
 def is_ready(task: pb.Task) -> bool:
     """Whether the task runs, is wanted, and can serve. Where a node cannot tell, running means ready."""
-    is_unhealthy = bool(task.status.health_error) or task.evicted
-    return is_running(task) and not is_unhealthy and not task.status.HasField("not_ready")
+    return is_running_healthy(task) and not task.status.HasField("not_ready")
 
 
 def has_been_ready(task: pb.Task) -> bool:

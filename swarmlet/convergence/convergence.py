@@ -23,7 +23,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_desired, is_running, is_terminal
+from swarmlet.api.taskstate import is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
@@ -341,7 +341,7 @@ class Convergence:
         is_awaited = task.status.HasField("not_ready") and (
             is_rolling or slot.running_seconds < READY_SECONDS
         )
-        is_serving = is_running(task) and not is_awaited
+        is_serving = is_running_healthy(task) and not is_awaited
         is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
         if is_steady:
             course.forgiven.update(t.id for t in failed)
@@ -524,4 +524,4 @@ def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
     task = slot.task
     if failed is not None:
         return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"
-    return reason_of(task) if task.status.err else ""
+    return reason_of(task) if task.status.err else task.status.health_error

@@ -231,6 +231,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             task
             for task in here
             if task.endpoint.state in (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_NOT_READY)
+            and not _lacks_health(task.endpoint)
         ]
         draining = [task for task in here if task.endpoint.state in KEEPS_CONNECTIONS]
         unreachable = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_UNREACHABLE]
@@ -249,7 +250,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
                 aliases=tuple(network.aliases),
                 virtual_ips=virtual_ips,
                 tasks=tuple(_named(service, task) for task in named),
-                starting=tuple(_named(service, task) for task in here if task.endpoint.has_begun),
+                starting=tuple(_named(service, task) for task in here if _lacks_health(task.endpoint)),
                 unreachable=tuple(_named(service, task) for task in unreachable),
                 stack=service.stack,
                 members=tuple(address for task in here for address in task.addresses),
@@ -263,6 +264,12 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             },
             ports=service.ports,
         )
+
+
+def _lacks_health(task: pb.TaskEndpoint) -> bool:
+    """Whether the task runs, but has not passed its health check yet, or fails it while others are ready."""
+    is_avoided = task.state == pb.ENDPOINT_STATE_NOT_READY
+    return task.has_begun or (is_avoided and task.readiness == pb.READINESS_UNHEALTHY)
 
 
 def _targets(service: pb.ServiceEndpoints, task: pb.TaskEndpoint) -> frozenset[TargetPort]:

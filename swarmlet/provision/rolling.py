@@ -14,7 +14,7 @@ from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
-from swarmlet.api.taskstate import is_occupying, is_running
+from swarmlet.api.taskstate import is_occupying, is_ready, is_running
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.losses import losses_of_drain
@@ -230,8 +230,9 @@ class RollingRestart:
     def _only_on(self, node: pb.Node) -> list[str]:
         """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
         running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
-        elsewhere = {task.service_id for task in running if task.node_id != node.id}
-        return sorted({task.service_name for task in running if task.service_id not in elsewhere})
+        elsewhere = {task.service_id for task in running if task.node_id != node.id and is_ready(task)}
+        here = (task for task in running if task.node_id == node.id)
+        return sorted({task.service_name for task in here if task.service_id not in elsewhere})
 
     def _has_others(self, node: pb.Node) -> bool:
         """Whether its tasks could go anywhere; if not, draining would only stop them."""

@@ -13,7 +13,7 @@ from itertools import count, islice
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_ready
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import is_shutting_down
 from swarmlet.rules.identity import has_identity
@@ -125,8 +125,8 @@ def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
     on_node: Counter[str] = Counter()
     ranks = []
     for slot, task in taken.items():
-        on_node[task.node_id] += is_running(task)
-        ranks.append((not is_running(task), on_node[task.node_id] * is_running(task), slot))
+        on_node[task.node_id] += is_ready(task)
+        ranks.append((not is_ready(task), on_node[task.node_id] * is_ready(task), slot))
     return [slot for *_, slot in sorted(ranks, reverse=True)]
 
 

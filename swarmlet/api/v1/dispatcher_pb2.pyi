@@ -90,6 +90,8 @@ class _ReadinessEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Readiness.V
     READINESS_NOT_READY: _Readiness.ValueType  # 1
     READINESS_STALLED: _Readiness.ValueType  # 2
     """It was ready and still listens, but its accept queue does not move: it is frozen or overloaded."""
+    READINESS_UNHEALTHY: _Readiness.ValueType  # 3
+    """It fails its health check. While others are ready, dnsrr leaves it out too."""
 
 class Readiness(_Readiness, metaclass=_ReadinessEnumTypeWrapper): ...
 
@@ -97,6 +99,8 @@ READINESS_READY: Readiness.ValueType  # 0
 READINESS_NOT_READY: Readiness.ValueType  # 1
 READINESS_STALLED: Readiness.ValueType  # 2
 """It was ready and still listens, but its accept queue does not move: it is frozen or overloaded."""
+READINESS_UNHEALTHY: Readiness.ValueType  # 3
+"""It fails its health check. While others are ready, dnsrr leaves it out too."""
 Global___Readiness: _TypeAlias = Readiness  # noqa: Y015
 
 class _Absence:

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.taskstate import is_running
+from swarmlet.api.taskstate import is_running_healthy
 from swarmlet.manager.orchestrator.dependencies import (
     WAIT_SECONDS_MAX,
     HasReported,
@@ -55,8 +55,8 @@ class Absences:
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
         match change.current:
-            case pb.Task() as task if STACK_LABEL in task.service_labels and change.differs(is_running):
-                return [task.service_id]
+            case pb.Task() as task if STACK_LABEL in task.service_labels:
+                return [task.service_id] if change.differs(is_running_healthy) else []
             case pb.Service() as service:
                 return _keys_of(service)
         return []

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
-from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.api.taskstate import is_desired_up, is_running_healthy
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_for
 from swarmlet.manager.reconcile import edit
 from swarmlet.rules.slot_tasks import Key, is_given_up, slot_of
@@ -59,7 +59,7 @@ def is_missing(view: Tables, service: pb.Service, has_reported: HasReported) -> 
         return False
     slots: dict[Key, list[pb.Task]] = {}
     for task in view.tasks.find("service", service.id):
-        if is_running(task) and _fit(view, task) is not NodeFit.LOST and has_reported(task.node_id):
+        if is_running_healthy(task) and _fit(view, task) is not NodeFit.LOST and has_reported(task.node_id):
             return False
         slots.setdefault(slot_of(task), []).append(task)
     is_wanted = any(is_desired_up(task) for slot in slots.values() for task in slot)

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_starting, ready_since
+from swarmlet.api.taskstate import is_starting, is_unhealthy, ready_since
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
@@ -49,7 +49,8 @@ def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
 
 
 def _has_taken_over(s: PlanContext, task: pb.Task) -> bool:
-    return restart.is_finally_complete(task) or (not is_starting(task) and s.is_healthy(task))
+    serves = not is_starting(task) and not is_unhealthy(task) and s.is_healthy(task)
+    return serves or restart.is_finally_complete(task)
 
 
 def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
@@ -61,7 +62,7 @@ def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePl
         # If the old one has to stop first, it leaves a drained node at once. If both have to leave their
         # nodes, one is enough to serve until the next one runs.
         return False
-    if not s.is_healthy(new):
+    if not s.is_healthy(new) or is_unhealthy(new):
         return not is_leaving or _may_leave_later(s, new, plan)
     if not is_starting(new):
         overlap = max(s.overlap_min, min(s.monitor, OVERLAP_MAX)) if s.is_updating else SETTLE

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_ready, is_running
+from swarmlet.api.taskstate import is_ready, is_running, is_unhealthy
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.replacement import may_be_joined
@@ -229,7 +229,10 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
 
 
 def _awaits_readiness(slot: SlotUpdate) -> bool:
-    """Whether the slot's new task has a closed port, or has never accepted. A busy one holds nothing back."""
+    """Whether the slot's new task is unhealthy, has a closed port, or has never accepted.
+
+    A busy one holds nothing back.
+    """
     status = slot.task.status
     is_closed = status.not_ready.is_starting or (
         status.HasField("not_ready") and bool(status.closed_ports.ports)
@@ -238,7 +241,7 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
         slot.progress is Progress.DONE
         and slot.failed is None
         and is_running(slot.task)
-        and is_closed
+        and (is_closed or is_unhealthy(slot.task))
         and not status.not_ready.is_overdue
     )
 

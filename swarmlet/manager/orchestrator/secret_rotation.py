@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import awaits_ports, ready_since
+from swarmlet.api.taskstate import awaits_ports, is_unhealthy, ready_since
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
 from swarmlet.manager.orchestrator.slot import numbered_model, replace
@@ -37,7 +37,7 @@ def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePla
             continue
         elif _has_old_secret(s, task := slot.outdated[0]):
             waiting.append(slot)
-        elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task):
+        elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task) or is_unhealthy(task):
             busy += 1
         elif not is_over(time_of(ready_since(task)) + pause, pause, s.now):
             busy += 1

@@ -141,7 +141,8 @@ def _has_failed(context: PlanContext, task: pb.Task) -> bool:
         return True
     if task.evicted and not is_terminal(task.status.state):
         # It fails once it has drained and stopped, and the update must not continue meanwhile.
-        return context.is_held_back or context.counts_all_crashes
+        is_monitored = time_of(task.updated_at) - time_of(ready_since(task)) <= context.monitor
+        return context.is_held_back or context.counts_all_crashes or is_monitored
     if not ended_by_itself(task) or is_finally_complete(task) or is_periodic_run(task):
         return False
     if ended_at(task) < time_of(context.service.update_status.started_at):

@@ -202,6 +202,18 @@ def test_a_task_that_has_begun_has_its_names_before_it_is_healthy() -> None:
     assert balanced.active == (IPv4Address("10.0.1.5"),)
 
 
+def test_dnsrr_leaves_out_an_unhealthy_task_that_its_peers_still_find() -> None:
+    unhealthy = make_endpoint("t2", "there", "10.0.1.6", pb.ENDPOINT_STATE_NOT_READY)
+    unhealthy.readiness = pb.READINESS_UNHEALTHY
+    service = make_service(make_endpoint("t1", "here", "10.0.1.5"), unhealthy)
+    service.networks[0].ClearField("virtual_ip")
+
+    table = read(make_table(service)).names
+
+    assert table.lookup(ON_N1, "web").addresses == (IPv4Address("10.0.1.5"),)
+    assert IPv4Address("10.0.1.6") in table.lookup(ON_N1, "tasks.web").addresses
+
+
 def test_a_guest_is_called_as_its_container_and_nothing_else() -> None:
     standalone = make_service(make_endpoint("e1", "there", "10.0.1.225"), vip="")
     standalone.service_id, standalone.service_name = "guest/there/e1", "probe"

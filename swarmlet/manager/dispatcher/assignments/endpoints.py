@@ -209,9 +209,11 @@ def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueTyp
 
 def _readiness_of(task: pb.Task) -> pb.Readiness.ValueType:
     status = task.status
-    if not (status.HasField("not_ready") or status.health_error or task.evicted):
+    if taskstate.is_unhealthy(task):
+        return pb.READINESS_UNHEALTHY
+    if not status.HasField("not_ready"):
         return pb.READINESS_READY
-    may_be_busy = not (status.not_ready.is_starting or status.closed_ports.ports or status.health_error)
+    may_be_busy = not (status.not_ready.is_starting or status.closed_ports.ports)
     return pb.READINESS_STALLED if status.not_ready.stalled_ports and may_be_busy else pb.READINESS_NOT_READY
 
 

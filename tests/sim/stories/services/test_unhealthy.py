@@ -191,3 +191,28 @@ async def test_a_command_does_not_count_unhealthy_replicas_as_converged(operator
     await succeeds(operator, "service scale db=4")
 
     assert sum(map(is_ready, operator.running())) == 4
+
+
+@story(replicas, flags="--replicas 2 --stop-grace-period 60s")
+async def test_a_command_waits_for_the_successor_of_an_evicted_task(operator):
+    start_as(operator, Behaviour(stop_seconds=20))
+    await succeeds(operator, f"{UPDATE} --force db")
+    set_health(operator, operator.running()[:1], ERROR)
+
+    await succeeds(operator, "service scale db=3")
+
+    assert sum(map(is_ready, operator.running())) == 3
+
+
+@story(replicas, flags="--replicas 1 --update-order start-first --update-monitor 5s")
+async def test_the_old_task_stays_if_its_unhealthy_successor_outlasts_the_monitor_time(operator):
+    (old,) = operator.running()
+    start_as(operator, Behaviour(stop_seconds=9))
+    await succeeds(operator, f"{UPDATE} --detach --image ok:2 db")
+    assert await operator.world.until(lambda: len(operator.running()) == 2, 60)
+
+    set_health(operator, [task for task in operator.running() if task.id != old.id], ERROR)
+    await asyncio.sleep(60)
+
+    assert operator._view.services.by_name("db").update_status.state == pb.UPDATE_STATE_PAUSED
+    assert alive(operator, [old])
