@@ -470,3 +470,19 @@ add rule ip other any ct state established accept
 """
 TCP_TABLE = Path("/proc/thread-self/net/tcp")
 SYN_RECEIVED = "03"
+
+
+async def test_a_closed_connection_frees_its_source_port_soon_after_the_servers_time_wait(
+    built: Mesh,
+) -> None:
+    await built.publish(built.port(PORT, "red"))
+    with built.client.connect(built.address_of("one"), PORT) as connection:
+        source = f"sport={connection.getsockname()[1]} "
+        connection.shutdown(socket.SHUT_WR)
+        connection.recv(1)
+
+    with closing(Namespace(built.names("one").namespace)) as ingress:
+        entries = ingress.call(Path("/proc/thread-self/net/nf_conntrack").read_text).splitlines()
+
+    seconds_left = max(int(entry.split()[4]) for entry in entries if source in entry and "TIME_WAIT" in entry)
+    assert 55 < seconds_left <= 65

@@ -81,6 +81,7 @@ def test_install_sets_up_the_kernel_and_takes_dockers_socket(machines):
         output
     )
     assert on_both(machines, "cat /proc/sys/net/netfilter/nf_conntrack_max") == ["1048576\n"] * 2
+    assert on_both(machines, "cat /proc/sys/net/netfilter/nf_conntrack_buckets") == ["262144\n"] * 2
 
 
 def test_plain_docker_makes_a_swarm_and_deploys_a_stack(machines):

@@ -47,6 +47,13 @@ _SYSCTL = Path("/proc/sys/net/ipv4")
 _OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
 _LOOSE = "2"
 """rp_filter: a sender must be reachable, but through any interface."""
+_TIME_WAIT = "../netfilter/nf_conntrack_tcp_timeout_time_wait"
+_TIME_WAIT_SECONDS = 65
+"""How long a closed connection keeps its source port, of which all clients of a task share one range.
+
+The default is 120. Less than the server's own TIME_WAIT (60 s and its timer's slack) would give the port to
+a client whose SYN the server takes for an old duplicate. Random ports have the same effect on a busy proxy.
+"""
 _NAME_BYTES = 8
 _FORWARDING_WAS_OFF = "forwarding was off"
 """Kept as the link's alias, so that forwarding can be turned off again when the link is removed."""
@@ -189,6 +196,8 @@ class NamespaceSide:
             if [route.get_attr("RTA_GATEWAY") for route in default] != [str(HOST_END.ip)]:
                 kernel.route("replace", dst="0.0.0.0/0", gateway=str(HOST_END.ip), oif=index)
                 missing += 1
+        if (_SYSCTL / _TIME_WAIT).exists():
+            missing += _set({_TIME_WAIT: str(_TIME_WAIT_SECONDS)})
         # With a default route every sender is reachable, so rp_filter would only cost a lookup per packet.
         unfiltered = {f"conf/{each}/rp_filter": "0" for each in (LINK_INSIDE, "default", "all")}
         return missing + _set({"ip_forward": "1", **unfiltered, "conf/all/send_redirects": "0"})

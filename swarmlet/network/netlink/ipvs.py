@@ -7,6 +7,8 @@ services.
 
 from __future__ import annotations
 
+import os
+import re
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -38,14 +40,15 @@ MASQUERADE = "Masq"
 _LISTING = Path("/proc/thread-self/net/ip_vs")
 _IDLE_TCP = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")
 _SETTINGS_PLACE = Path("/proc/sys/net/ipv4/vs")
+_KERNEL_VERSION = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 _SETTINGS = {
     # Conntrack follows what IPVS rewrites, so that rules recognize established connections.
     "conntrack": 1,
     # The connections of a removed backend end at once instead of hanging.
     "expire_nodest_conn": 1,
     "expire_quiescent_template": 1,
-    # A reused port does not wait a second for its old connection to be forgotten.
-    "conn_reuse_mode": 0,
+    # A client that reuses a port is balanced anew. Before Linux 5.9, that delays its connection by a second.
+    "conn_reuse_mode": int(_KERNEL_VERSION >= (5, 9)),
 }
 _MASQUERADING = 0
 _DEST, _DEST_ADDR = 2, 1
