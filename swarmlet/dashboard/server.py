@@ -21,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.ca.root import split_certificates
 from swarmlet.transport.addresses import join_address, listen_error, split_listen_address
+from swarmlet.util import syscalls
 from swarmlet.util.task_set import cancel
 
 if TYPE_CHECKING:
@@ -179,7 +180,7 @@ class Dashboard:
 
 def _load(context: ssl.SSLContext, certificate: Certificate) -> None:
     """Loads the certificate through an in-memory file, as OpenSSL needs a file. Raises FailedPrecondition."""
-    file = os.memfd_create("certificate")
+    file = syscalls.memfd_create("certificate")
     try:
         os.write(file, certificate.key_pem + b"\n" + certificate.chain_pem)
         # First elsewhere: a context that refuses a certificate has lost its former one.

@@ -24,6 +24,7 @@ from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFl
 from swarmlet.runtime.docker.api.connection import EngineUnusable
 from swarmlet.runtime.docker.support import examine
 from swarmlet.runtime.engine_address import DEFAULT_URL, socket_path
+from swarmlet.util import syscalls
 
 ENGINE_SETTINGS = Path("/etc/docker/daemon.json")
 _MODULES = {
@@ -70,8 +71,8 @@ def check_python(program: Path) -> list[str]:
 def check_kernel() -> list[str]:
     release = os.uname().release
     try:
-        os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError):
+        os.close(syscalls.pidfd_open(os.getpid()))
+    except OSError:
         raise FailedPrecondition(requirements.OLD_KERNEL.format(release=release)) from None
     warnings = []
     # Without that directory, nothing tells which parts are built in.

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import time
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from swarmlet.util import syscalls
 
 _PROC = Path("/proc")
 OWN_NAMESPACE = Path("/proc/self/ns/net")
@@ -72,13 +73,13 @@ def boot_id() -> str:
 def send_signal(record: ProcessRecord, signal_number: int) -> bool:
     """Signals the process; returns False if it is gone. Never reaches another process with the same pid."""
     try:
-        descriptor = os.pidfd_open(record.pid)
+        descriptor = syscalls.pidfd_open(record.pid)
     except ProcessLookupError:
         return False
     try:
         if read_record(record.pid) != record:
             return False
-        signal.pidfd_send_signal(descriptor, signal_number)
+        syscalls.pidfd_send_signal(descriptor, signal_number)
     except ProcessLookupError:
         return False
     finally:
@@ -89,7 +90,7 @@ def send_signal(record: ProcessRecord, signal_number: int) -> bool:
 async def has_ended(record: ProcessRecord) -> None:
     """Returns when the process has ended, be it a child or not; a zombie has ended."""
     try:
-        descriptor = os.pidfd_open(record.pid)
+        descriptor = syscalls.pidfd_open(record.pid)
     except ProcessLookupError:
         return
     try:

@@ -19,6 +19,7 @@ import structlog
 
 from swarmlet.ca.identity import Identity
 from swarmlet.transport.addresses import plain_host
+from swarmlet.util import syscalls
 from swarmlet.util.task_set import TaskSet
 
 HANDSHAKE_SECONDS = 5.0
@@ -233,7 +234,7 @@ def _set_group(context: ssl.SSLContext) -> None:
 
 def _show(context: ssl.SSLContext, identity: Identity) -> None:
     # OpenSSL's Python binding reads keys from files only; this one is in memory.
-    descriptor = os.memfd_create("identity", os.MFD_CLOEXEC)
+    descriptor = syscalls.memfd_create("identity")
     with os.fdopen(descriptor, "wb") as file:
         file.write(identity.key_pem + identity.certificate_pem)
         file.flush()

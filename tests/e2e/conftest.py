@@ -28,6 +28,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.lab import cluster, hosts, layout
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
+from swarmlet.util import syscalls
 from tests import cli_runner, lab_logs
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -94,7 +95,7 @@ class Commands:
     def kill_daemon(self, node: str, number: int = signal.SIGKILL) -> None:
         """Signals the daemon alone, and returns when its last thread has ended: the node's tasks go on."""
         for pid in cluster.Lab.load(self.directory).daemon_pids(node):
-            with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(pid)) as process:
+            with suppress(ProcessLookupError), os.fdopen(syscalls.pidfd_open(pid)) as process:
                 os.kill(pid, number)
                 assert wait([process], COMMAND_TIMEOUT_SECONDS), f"the daemon of {node} does not end"
 
