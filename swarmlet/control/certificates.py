@@ -115,7 +115,7 @@ class CertificateAuthority:
         # A leader that was replaced without noticing might sign with a root that was replaced too.
         await self.consensus.barrier()
         node = self._member(peer.node_id, peer.cluster_id)
-        return await self._renew(node, csr_pem, node.description.feature_level)
+        return await self._renew(node, self._role_of(node), csr_pem, node.description.feature_level)
 
     async def withdraw(self, peer: Peer) -> None:
         """Removes the entry of a node that has given up its join.
@@ -141,11 +141,15 @@ class CertificateAuthority:
     async def _renew_by_proof(self, request: pb.IssueCertificateRequest) -> pb.IssueCertificateResponse:
         """A new certificate for a node that cannot connect with its last one.
 
+        The request can be replayed, so the response has no unlock key. A manager has that key already. A
+        promoted worker needs it before it saves a manager's identity, so it stays a worker here, and gets
+        both from `renew` once it has a session.
+
         Raises as `renew`; every refusal is PermissionDenied.
         """
         roots = rotation.trusted_roots_pem(require_cluster(self.store.view).root_ca)
         leaf = renewal_proof.verify(request.renewal, request.csr_pem, roots)
-        node_id, _, cluster_id = subject_of(leaf)
+        node_id, proven_role, cluster_id = subject_of(leaf)
         await self.consensus.barrier()
         try:
             node = self._member(node_id, cluster_id)
@@ -153,14 +157,14 @@ class CertificateAuthority:
             raise PermissionDenied(f"{error.message}: {_JOIN_ANEW}") from None
         if self.now() > leaf.not_valid_after_utc:
             self._check_expired(node, leaf, request.renewal.token)
-        renewed = await self._renew(node, request.csr_pem, request.feature_level)
+        role = self._role_of(node) if proven_role == pb.NODE_ROLE_MANAGER else proven_role
+        renewed = await self._renew(node, role, request.csr_pem, request.feature_level)
         return pb.IssueCertificateResponse(
             node_id=node_id,
             role=renewed.role,
             cluster_id=cluster_id,
             certificate_pem=renewed.certificate_pem,
             trusted_roots_pem=renewed.trusted_roots_pem,
-            manager_lock=_manager_lock(require_cluster(self.store.view), renewed.role),
             manager_addresses=[manager.address for manager in self.managers()],
         )
 
@@ -201,8 +205,10 @@ class CertificateAuthority:
         votes = any(manager.node_id == node.id for manager in self.managers())
         return pb.NODE_ROLE_MANAGER if votes else node.spec.role
 
-    async def _renew(self, node: pb.Node, csr_pem: bytes, feature_level: int) -> pb.RenewCertificateResponse:
-        cluster, role = require_cluster(self.store.view), self._role_of(node)
+    async def _renew(
+        self, node: pb.Node, role: pb.NodeRole.ValueType, csr_pem: bytes, feature_level: int
+    ) -> pb.RenewCertificateResponse:
+        cluster = require_cluster(self.store.view)
         certificate_pem = self._sign(cluster, csr_pem, node.id, role, feature_level)
 
         def note_role(transaction: Transaction) -> None:

@@ -229,6 +229,7 @@ class CertificateRenewer:
 
     async def _renew_by_proof(self, address: str, token: str = "") -> Sequence[str]:
         identity, response = await bootstrap.renew(address, self.identity, token)
+        # Only a leader of release 0.7 sends a lock here, with the certificate of a promoted worker.
         await self._take_renewed(identity, response.manager_lock)
         return response.manager_addresses
 

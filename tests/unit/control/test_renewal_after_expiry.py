@@ -23,6 +23,7 @@ from swarmlet.ca.root import RootCA, join_certificates, split_certificates
 from swarmlet.control.bootstrap import single_manager_transaction
 from swarmlet.manager.expired_certificates import record_expiries
 from swarmlet.rules.departure import CERTIFICATE_EXPIRED
+from swarmlet.transport.authorization import Peer
 from tests.builders import NOW
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.ca.builders import MANAGER, WORKER
@@ -277,7 +278,34 @@ async def test_a_workers_token_brings_no_manager_back(swarm: Swarm, worker: Iden
     await swarm.edit(worker, lambda node: setattr(node.spec, "role", MANAGER))
 
     await swarm.assert_refused(worker, "needs the managers' join token", swarm.tokens.worker)
-    assert (await swarm.renew(worker, swarm.tokens.manager)).role == MANAGER
+    assert (await swarm.renew(worker, swarm.tokens.manager)).is_valid(swarm.now())
+
+
+@story
+async def test_a_replayed_request_gets_no_unlock_key(swarm: Swarm, worker: Identity) -> None:
+    unlock_key = bytes(range(32))
+
+    def lock(transaction) -> None:
+        with transaction.edit(transaction.view.cluster()) as cluster:
+            cluster.unlock_key = unlock_key
+
+    manager = await swarm.join(swarm.tokens.manager)
+    await swarm.store.update(lock)
+    await swarm.back_after(400 * DAY)
+    for identity in (worker, manager):
+        csr = new_key_and_csr()[1]
+        request = pb.IssueCertificateRequest(csr_pem=csr, renewal=renewal_proof.prove(identity, csr))
+        await swarm.authority.issue(request, "10.0.0.2")
+        await swarm.edit(identity, lambda node: setattr(node.spec, "role", MANAGER))
+
+        replayed = await swarm.authority.issue(request, "10.0.0.3")
+        connected = await swarm.authority.renew(
+            Peer(identity.node_id, replayed.role, identity.cluster_id), csr
+        )
+
+        assert unlock_key not in replayed.SerializeToString()
+        assert replayed.role == identity.role, "a new manager without the key would save its files unlocked"
+        assert (connected.role, connected.manager_lock.unlock_key) == (MANAGER, unlock_key)
 
 
 @story
