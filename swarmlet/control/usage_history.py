@@ -34,7 +34,8 @@ async def usage_history(
     else:
         service = find_named(view.services, request.service)
         service_id = service.id
-        expected = {task.node_id for task in view.tasks.find("service", service_id) if task.node_id}
+        tasks = view.tasks.find("service", service_id)
+        expected = {task.node_id for task in tasks if view.nodes.get(task.node_id) is not None}
         if service.spec.endpoint_spec.routes and (router := router_service(view)) is not None:
             expected |= {task.node_id for task in view.tasks.find("service", router.id) if is_running(task)}
     asks_all = bool(service_id) and len(view.nodes) <= ALL_NODES_MAX

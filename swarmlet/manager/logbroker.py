@@ -28,6 +28,7 @@ from swarmlet.control.logs import LogSubject
 from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.validation import check_log_batch
 from swarmlet.store.store import Store
+from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange, WatchOverflow
 from swarmlet.util.task_set import cancel
 
@@ -140,7 +141,7 @@ class LogBroker:
     # ---- which tasks
 
     def _tasks(self, subject: LogSubject) -> list[pb.Task]:
-        return [task for task in subject.tasks(self.store.view) if _may_have_logs(task)]
+        return [task for task in subject.tasks(self.store.view) if _may_have_logs(self.store.view, task)]
 
     def _changed_tasks(self, subject: LogSubject, changes: Iterable[ObjectChange]) -> list[pb.Task]:
         """Those of `_tasks` that may be new: a service can have thousands, of which few change at once."""
@@ -148,7 +149,7 @@ class LogBroker:
         if any(isinstance(each, pb.Service) for each in changed):
             return self._tasks(subject)
         tasks = filter(None, (self.store.view.tasks.get(task.id) for task in changed))
-        return [task for task in tasks if _may_have_logs(task)]
+        return [task for task in tasks if _may_have_logs(self.store.view, task)]
 
     async def _follow(self, reading: _Reading, subject: LogSubject) -> None:
         """Adds the tasks that the services get while their logs are read."""
@@ -326,7 +327,8 @@ class _Reading:
                 await self._broker.sessions.disconnected(part.node_id)
 
     def _give_up(self, part: _Part) -> None:
-        self.is_incomplete = True
+        if self._broker.store.view.nodes.get(part.node_id) is not None:
+            self.is_incomplete = True
         self._end(part)
 
     def _end(self, part: _Part) -> None:
@@ -381,7 +383,8 @@ class _Part:
             self.timeout.reschedule(asyncio.get_running_loop().time() + SESSION_END_SECONDS)
 
 
-def _may_have_logs(task: pb.Task) -> bool:
-    if not task.node_id or task.status.state < pb.TASK_STATE_ASSIGNED:
+def _may_have_logs(view: Tables, task: pb.Task) -> bool:
+    """Whether a node of the swarm may have a log of the task. A removed node never responds again."""
+    if view.nodes.get(task.node_id) is None or task.status.state < pb.TASK_STATE_ASSIGNED:
         return False
     return task.status.state >= pb.TASK_STATE_STARTING or taskstate.is_to_run(task.desired_state)

@@ -6,6 +6,9 @@ policy counts them, and at least one as long as an update needs to see which tas
 completed tasks of a job's run stay until there is another run, and excused rejections while they are
 remembered (`rules.rejections`).
 
+A service that is scaled to 0 keeps its history until it starts again, so that users can read its logs. Those
+tasks have the desired state REMOVE, and so they count as no replica.
+
 Keys: a slot's key; ("service", id) for all slots of a service, or of all services if the id is empty, when
 less may be kept of them; ("node", id) for a node that is down or was removed.
 """
@@ -17,13 +20,14 @@ from datetime import datetime, timedelta
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
-from swarmlet.api.taskstate import has_completed, is_desired_up, is_terminal, needs_no_service
+from swarmlet.api.modes import is_global
+from swarmlet.api.taskstate import has_completed, has_run, is_desired_up, is_terminal, needs_no_service
 from swarmlet.api.updatestate import UPDATING
-from swarmlet.manager.orchestrator.tasks import shut_down
+from swarmlet.manager.orchestrator.tasks import shut_down, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.rejections import Rejections, cause_of
-from swarmlet.rules.slot_tasks import age_order, is_attempt
+from swarmlet.rules.slot_tasks import age_order, ended_by_itself, is_attempt
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -54,7 +58,7 @@ class Reaper:
                     yield slot_key(task)
                 if isinstance(old, pb.Task) and old.may_return and not task.may_return:
                     yield ("node", task.node_id)
-            case pb.Service() as service if new is None or _update_ended(old, service):
+            case pb.Service() as service if new is None or _update_ended(old, service) or _is_stopped(old):
                 yield ("service", service.id)
             case pb.Node() as node if _is_lost(old) or _is_lost(new):
                 yield ("node", node.id)
@@ -96,6 +100,14 @@ def _is_lost(node: object) -> bool:
     return not isinstance(node, pb.Node) or node.status.state == pb.NODE_STATE_DOWN
 
 
+def _is_stopped(service: object) -> bool:
+    """Whether it is a service that is scaled to 0 replicas, or a job with 0 completions."""
+    if not isinstance(service, pb.Service):
+        return False
+    mode = service.spec.mode
+    return not (is_global(mode) or mode.replicated.replicas or mode.replicated_job.total_completions)
+
+
 def _update_ended(old: object, new: pb.Service) -> bool:
     return (
         isinstance(old, pb.Service)
@@ -122,6 +134,9 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         return []
     runs = runs_of(service.job_status)
     forgotten = [t for t in tasks if t.desired_state == pb.TASK_STATE_REMOVE and _is_over(t)]
+    if _is_stopped(service):
+        readable = _readable_history(view, forgotten)
+        forgotten = [task for task in forgotten if task.id not in readable]
     history = [
         t
         for t in tasks
@@ -142,6 +157,17 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
     return [_forget(task.id) for task in forgotten]
 
 
+def _readable_history(view: Tables, removed: list[pb.Task]) -> set[str]:
+    """Returns the ids of the tasks that a slot of a stopped service keeps, within the history limit.
+
+    Tasks that have run or failed come first: the newest one may only have waited for its restart delay.
+    """
+    tasks = [task for task in removed if was_assigned(task) and not task.one_off]
+    tasks.sort(key=lambda task: (has_run(task) or ended_by_itself(task), age_order(task)), reverse=True)
+    limit = _history_limit(view)
+    return {task.id for task in (tasks if limit < 0 else tasks[:limit])}
+
+
 def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
     """Returns the ids of the tasks that show which nodes cannot run the service."""
     rejections = Rejections(service.spec.task_template, service.spec.endpoint_spec)
@@ -151,12 +177,16 @@ def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
     return [task.id for task in rejections]
 
 
-def _history_kept(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> int:
-    """How many tasks of a slot stay after their end; negative: all."""
+def _history_limit(view: Tables) -> int:
     cluster = view.cluster()
     orchestration = cluster.spec.orchestration if cluster else pb.OrchestrationConfig()
     has_limit = orchestration.HasField("task_history_retention_limit")
-    kept = orchestration.task_history_retention_limit if has_limit else HISTORY_DEFAULT
+    return orchestration.task_history_retention_limit if has_limit else HISTORY_DEFAULT
+
+
+def _history_kept(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> int:
+    """How many tasks of a slot stay after their end; negative: all."""
+    kept = _history_limit(view)
     if kept < 0:
         return -1
     is_settled = service.update_status.state not in UPDATING and any(

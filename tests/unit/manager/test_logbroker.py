@@ -208,7 +208,7 @@ async def test_following_looks_only_at_tasks_that_change(monkeypatch: pytest.Mon
     store = make_store(node, service, a_task(service, slot=1, node_id=node.id))
     looked_at: list[str] = []
 
-    def may_have_logs(task: pb.Task) -> bool:
+    def may_have_logs(_view: object, task: pb.Task) -> bool:
         looked_at.append(task.name)
         return True
 
@@ -483,3 +483,14 @@ async def test_the_history_lasts_until_every_node_has_sent_its_existing_lines() 
         ([], False),
         ([b"new"], False),
     ]
+
+
+async def test_tasks_of_a_removed_node_do_not_make_the_logs_incomplete() -> None:
+    service = a_service()
+    store = make_store(service, a_task(service, state=pb.TASK_STATE_ORPHANED, node_id="removed"))
+
+    async with leading(store) as dispatcher:
+        reader = Reader(_broker(store, dispatcher), service.id)
+        await reader.finished()
+
+    assert reader.warnings == []

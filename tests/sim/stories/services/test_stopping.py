@@ -53,6 +53,33 @@ def exit_code(operator, task):
     return operator.world.hosts[task.node_id].engine.task(task.id).exit_code
 
 
+# ---- history
+
+
+@story(swarm, {"case": ""}, {"case": "--restart-max-attempts 3"})
+async def test_a_stopped_service_keeps_its_failures_within_the_limit_until_it_starts(operator):
+    def set_behaviour(behaviour):
+        for host in operator.world.hosts.values():
+            host.engine.behaviour = lambda _: behaviour
+
+    async def failures():
+        await asyncio.sleep(5)
+        return (await operator.run("service ps --no-trunc db")).stdout.count("non-zero exit (3)")
+
+    set_behaviour(Behaviour(run_seconds=1.0, exit_code=3))
+    await succeeds(operator, f"{CREATE} --detach {operator.case} ok:1")
+    await asyncio.sleep(120)
+
+    await succeeds(operator, "service scale db=0")
+    assert await failures() >= 4
+    await succeeds(operator, "swarm update --task-history-limit 1")
+    assert await failures() == 1
+
+    set_behaviour(Behaviour())
+    await succeeds(operator, "service scale db=1")
+    assert (len(operator.running()), await failures()) == (1, 0)
+
+
 # ---- stop settings
 
 

@@ -112,6 +112,8 @@ def test_a_task_to_be_removed_stays_until_it_has_stopped() -> None:
 
         cluster.run(1)
 
+        set_history(cluster, 0)
+        cluster.settle()
         assert cluster.tasks() == []
 
 

@@ -167,7 +167,7 @@ def test_scaling_to_nothing_and_back_works() -> None:
 
         cluster.update_service(replicas=0)
         cluster.run(2)
-        assert cluster.tasks() == []
+        assert [task.status.state for task in cluster.tasks()] == [pb.TASK_STATE_SHUTDOWN] * 3
 
         cluster.update_service(replicas=3)
         cluster.run(2)
