@@ -117,6 +117,32 @@ def test_a_swarm_that_was_off_for_400_days_serves_again(hosts, names):
 
 
 @slow
+@pytest.mark.parametrize("older", ["", "worker1", "manager1"])
+def test_a_worker_that_was_promoted_while_it_was_off_gets_the_unlock_key(hosts, older, tmp_path):
+    sources.extract("828cfa1c", tmp_path / "released", "swarmlet")
+    builds = {older: tmp_path / "released"}
+    first = hosts.form(["manager1"], build=builds.get("manager1"))
+    hosts.boot("worker1", build=builds.get("worker1"))
+    hosts.join("worker1", "manager1")
+    hosts.until_well(["manager1", "worker1"])
+    hosts.power_off("manager1", "worker1")
+    hosts.set_clock(400 * DAY, "manager1", "worker1")
+    hosts.boot("manager1", build=builds.get("manager1"))
+    hosts.until_well(["manager1"])
+    first.swarmlet("swarm", "update", "--autolock=true")
+    first.swarmlet("node", "update", "--role", "manager", "worker1")
+    key = first.swarmlet("swarm", "unlock-key", "-q")
+
+    hosts.boot("worker1", build=builds.get("worker1"))
+
+    first.until(lambda: "Reachable" in first.swarmlet("node", "ls"), "a second manager", timeout=120)
+    assert "sealed again" not in hosts.log("worker1"), "its keys were on disk without the lock"
+    hosts.power_off("worker1")
+    hosts.boot("worker1", build=builds.get("worker1"))
+    hosts.on("worker1").swarmlet("swarm", "unlock", stdin=key)
+
+
+@slow
 def test_locked_managers_that_were_off_for_400_days_need_only_the_key(hosts):
     names = (*MANAGERS, "worker1")
     first = serving(hosts, names, "--autolock")
