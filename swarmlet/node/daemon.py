@@ -287,6 +287,8 @@ class Daemon:
                     # In the background: the next join need not wait for managers that do not answer.
                     self._changing.begin(joining.withdraw(identity, membership.managers))
             warnings = advertise.data_path_warnings(membership, self._config, response.feature_level)
+            if not (request.advertise_addr or self._config.advertise_addr):
+                warnings += advertise.nat_warnings(membership.advertise_addr, response.peer_address)
             return pb.SwarmJoinResponse(
                 node_id=identity.node_id,
                 role=identity.role,

@@ -5,6 +5,7 @@ Otherwise, nodes that pull the same tag at different times may run different ima
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -17,6 +18,8 @@ from swarmlet.registry.reference import ImageReference, with_tag
 
 QUESTIONS_AT_ONCE_MAX: Final = 16
 LOGIN_ADVICE: Final = 'run "docker login", and deploy with --with-registry-auth'
+RATE_LIMIT: Final = re.compile(r"too ?many ?requests|rate limit|limits the rate", re.IGNORECASE)
+"""Matches the errors of registries, of both image stores, and of our own lookup."""
 
 
 @dataclass(frozen=True)
@@ -42,8 +45,14 @@ class PinnedImage:
         return bool(self.reason) and not self.is_unreachable
 
     @property
+    def is_rate_limited(self) -> bool:
+        return bool(RATE_LIMIT.search(self.reason))
+
+    @property
     def explanation(self) -> str:
-        """The reason, with what to do about a denial."""
+        """The reason, with what to do about a denial or a rate limit."""
+        if self.is_rate_limited:
+            return f"{self.reason}; try again later, or for a higher limit {LOGIN_ADVICE}"
         return f"{self.reason}; if the image is private, {LOGIN_ADVICE}" if self.is_denied else self.reason
 
     def after_retry(self, retried: PinnedImage) -> PinnedImage:

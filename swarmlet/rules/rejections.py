@@ -36,7 +36,8 @@ _CAUSES = (
     Cause(("No such image: ",), lambda spec, _: (spec.container_spec.image, spec.container_spec.pull_auth)),
     Cause(("error gathering device information",), lambda spec, _: spec.container_spec.privileges.devices),
     Cause(
-        ("could not select device driver",), lambda spec, _: spec.container_spec.privileges.device_requests
+        ("could not select device driver", "failed to discover GPU vendor", "CDI device injection failed"),
+        lambda spec, _: spec.container_spec.privileges.device_requests,
     ),
     Cause(("address already in use", "port is already allocated"), lambda _, endpoint: endpoint.ports),
 )

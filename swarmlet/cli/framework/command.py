@@ -13,7 +13,7 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TextIO, TypeVar
 
 import click
 from click.shell_completion import CompletionItem
@@ -30,6 +30,9 @@ from swarmlet.util.plurals import counted
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 FALSE_PREFIX = "--false-"
+
+_PIPE_CLOSED = 141
+"""The exit status of a program that SIGPIPE has ended."""
 
 
 class UsageError(CliError):
@@ -427,6 +430,9 @@ class Root(Group):
         except KeyboardInterrupt:
             # Otherwise, click would first begin a new line.
             raise click.Abort from None
+        except BrokenPipeError:
+            # Otherwise, click would exit with 1.
+            raise click.exceptions.Exit(_PIPE_CLOSED) from None
 
     def _with_suggestions(self, ctx: click.Context, error: CliError) -> CliError:
         """Adds the names of objects that were probably meant."""
@@ -438,8 +444,11 @@ class Root(Group):
         return error
 
     def main(self, *args: Any, **kwargs: Any) -> NoReturn:
-        with escaping_output():
-            self._main(*args, **kwargs)
+        try:
+            with escaping_output():
+                self._main(*args, **kwargs)
+        finally:
+            _exit_if_pipe_closed()
 
     def _main(self, *args: Any, **kwargs: Any) -> NoReturn:
         kwargs["standalone_mode"] = False
@@ -466,21 +475,34 @@ class Root(Group):
             sys.exit(1)
         except BrokenPipeError:
             # The reader of our output has gone (`| head`).
-            _drop_output()
-            sys.exit(141)
+            _drop_output(sys.stdout)
+            sys.exit(_PIPE_CLOSED)
         except OSError as error:
             # An error that names no file is about the output: commands handle those of connections
             # themselves.
-            _drop_output()
+            _drop_output(sys.stdout)
             reported = str(error) if error.filename else f"cannot write the output: {error.strerror or error}"
             click.echo(reported, err=True)
             sys.exit(1)
         sys.exit(result if isinstance(result, int) else 0)
 
 
-def _drop_output() -> None:
-    """Redirects stdout to /dev/null, so that the interpreter does not fail again when it flushes at exit."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+def _exit_if_pipe_closed() -> None:
+    """Exits quietly if buffered output has no reader. The flush at exit would print an error."""
+    is_closed = False
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except BrokenPipeError:
+            _drop_output(stream)
+            is_closed = True
+    if is_closed:
+        sys.exit(_PIPE_CLOSED)
+
+
+def _drop_output(stream: TextIO) -> None:
+    """Redirects a stream to /dev/null, so that the interpreter's flush at exit does not fail again."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 def _fail(text: str, error: click.UsageError) -> NoReturn:

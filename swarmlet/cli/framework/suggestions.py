@@ -62,6 +62,7 @@ _FLAG_HABITS: Mapping[str, Sequence[str]] = {
     "--add-host": ("--host", "--host-add"),
     "--command": ("--entrypoint", "--args"),
     "--cpus": ("--limit-cpu",),
+    "--env-file": ("--env-add",),
     "--file": ("--compose-file",),
     "--instances": ("--replicas",),
     "--memory": ("--limit-memory",),

@@ -173,7 +173,7 @@ def _retry_with_own_logins(lookups: Collection[Lookup]) -> None:
     for lookup in lookups:
         if (found := pinned.get(lookup.image)) is None:
             continue
-        if lookup.found.is_denied and not found.reason:
+        if (lookup.found.is_denied or lookup.found.is_rate_limited) and not found.reason:
             lookup.warning = (
                 f"image {with_tag(lookup.image)} needs your login, which the nodes do not have: "
                 "add --with-registry-auth so that they can pull it"

@@ -40,7 +40,8 @@ class _Path:
 
     probes: list[tuple[str, pb.NetworkProbe]] = field(default_factory=list)
     """Each with the node that it was sent from."""
-    asked_directly: list[bool] = field(default_factory=list)
+    host_answers: dict[str, bool] = field(default_factory=dict)
+    """By node id: whether its host has answered the other one, outside of the overlay."""
 
     @property
     def is_dead(self) -> bool:
@@ -64,9 +65,15 @@ def path_findings(
         dead = {pair: path for pair, path in between.items() if path.is_dead}
         # Nodes without a report have a finding of their own: that they are not reached adds nothing.
         certain = {pair: path for pair, path in dead.items() if set(pair) <= reported.keys()}
-        dropped = {p for p, path in certain.items() if any(path.asked_directly) or not path.asked_directly}
+        dropped = {pair for pair, path in certain.items() if all(path.host_answers.values())}
+        one_way = {
+            pair: certain[pair]
+            for pair in certain.keys() - dropped
+            if any(certain[pair].host_answers.values())
+        }
+        yield from _one_way(after, carrier, one_way)
         yield from _dropped(after, carrier, dropped, between)
-        unreachable |= certain.keys() - dropped
+        unreachable |= certain.keys() - dropped - one_way.keys()
         alive = {pair: path for pair, path in paths.items() if pair not in dead}
         yield from _silent(after, alive)
         yield from _without_tcp(after, reported, alive)
@@ -99,7 +106,7 @@ def _paths(
             paths[_pair(node_id, target.node_id)].probes.append((node_id, probe))
         for other in report.nodes:
             if other.node_id in after.nodes:
-                paths[_pair(node_id, other.node_id)].asked_directly.append(other.answered)
+                paths[_pair(node_id, other.node_id)].host_answers[other.node_id] = other.answered
     return paths
 
 
@@ -158,6 +165,25 @@ def _drop(carrier: UnderlayProtocol, node_id: str, where: str) -> pb.NetworkFind
     )
 
 
+def _one_way(
+    facts: NetworkState, carrier: UnderlayProtocol, paths: dict[_Pair, _Path]
+) -> Iterator[pb.NetworkFinding]:
+    """Reports nodes that reach others, but do not answer them at the address that they advertise."""
+    callers: dict[str, list[str]] = defaultdict(list)
+    for (one, other), path in paths.items():
+        target, caller = (other, one) if path.host_answers[one] else (one, other)
+        callers[target].append(facts.hostname(caller))
+    for node_id, names in sorted(callers.items()):
+        yield pb.NetworkFinding(
+            kind="unreachable",
+            node_id=node_id,
+            text=f"{facts.hostname(node_id)} reaches {elide(sorted(names))}, but is not reached at "
+            f"{facts.address(node_id)}, the address that it advertises",
+            advice="if it is behind NAT, let it leave and join again with its public address as "
+            f"--advertise-addr; else check the routes to it, and allow {carrier.let_pass} in its firewall",
+        )
+
+
 def _unreachable(facts: NetworkState, pairs: Iterable[_Pair]) -> Iterator[pb.NetworkFinding]:
     for one, other in sorted(pairs):
         yield pb.NetworkFinding(
@@ -165,7 +191,7 @@ def _unreachable(facts: NetworkState, pairs: Iterable[_Pair]) -> Iterator[pb.Net
             node_id=one,
             text=f"{_where(facts, one)} and {_where(facts, other)} do not reach each other at all",
             advice="check the links, routes and firewalls between these hosts, and that the nodes still have "
-            "these addresses",
+            "these addresses; a node behind NAT needs its public address as --advertise-addr",
         )
 
 

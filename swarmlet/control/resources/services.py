@@ -54,6 +54,7 @@ from swarmlet.rules import updates
 from swarmlet.rules.constraints import constraint_warnings
 from swarmlet.rules.dependencies import dependencies_of
 from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
+from swarmlet.rules.extra_hosts import shadowed_host_warnings
 from swarmlet.rules.port_targets import is_ipv6_only
 from swarmlet.rules.project_files import folder_names, saved_files
 from swarmlet.rules.revision import (
@@ -193,6 +194,7 @@ class Services(ControlBase):
         if not is_rollback:
             before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
             warnings += volume_warnings(before, after)
+            warnings += shadowed_host_warnings(before, after)
             if service.update_status.state in PAUSED and service.spec != requested_for.spec:
                 warnings.append(still_paused_warning(service))
         elif request.rollback == ROLLBACK_PREVIOUS and is_rolling_back(requested_for):

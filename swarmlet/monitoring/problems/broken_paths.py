@@ -68,5 +68,6 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
                 title,
                 f"Packets of {protocol} do not pass {between}, or only in one direction. {_MEANWHILE}",
                 advice=f"Allow {protocol} in both directions in the firewalls of and between these hosts. "
-                '"swarmlet network diagnose" shows whether the hosts reach each other at all.',
+                '"swarmlet network diagnose" shows whether the hosts reach each other at all. '
+                "A node behind NAT must join with its public address as --advertise-addr.",
             )

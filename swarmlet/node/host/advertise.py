@@ -123,6 +123,22 @@ def data_path_warnings(membership: Membership, config: DaemonConfig, feature_lev
     return [DATA_PATH_IGNORED] if has_data_path and feature_level < NETWORK_OPTIONS_LEVEL else []
 
 
+def nat_warnings(advertised: str, seen_from: str) -> list[str]:
+    """Returns a warning if the manager has seen a join come from an IPv4 address that this host lacks.
+
+    `seen_from` is empty if the manager is too old to report it.
+    """
+    host, _ = split_address(advertised)
+    seen_from = seen_from.removeprefix("::ffff:")
+    if not seen_from or ":" in seen_from or seen_from in (host, *(ip for _, ip in _ipv4_addresses())):
+        return []
+    return [
+        f"this node advertises {host}, but the manager sees it connect from {seen_from}, as behind NAT. If "
+        f"other nodes cannot reach {host}, its containers are cut off from theirs: then run `swarmlet swarm "
+        f"leave`, and join again with --advertise-addr and an address that leads here, such as {seen_from}"
+    ]
+
+
 def listen_address(membership: Membership, config: DaemonConfig) -> str:
     """Where this node listens while it is a manager."""
     is_chosen = membership.listen_addr and membership.listen_beside == config.listen_addr

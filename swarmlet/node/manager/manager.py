@@ -423,7 +423,9 @@ class Manager:
             async with asyncio.timeout(JOIN_LEADER_SECONDS):
                 while not is_certainly_lost(self.raft):
                     try:
-                        return await self._issue_by_leader(request, peer_ip)
+                        response = await self._issue_by_leader(request, peer_ip)
+                        response.peer_address = peer_ip
+                        return response
                     except (NotLeader, Unavailable, UnknownOutcome) as error:
                         # Safe to repeat, whatever the outcome was: the same key always means the same node.
                         log.debug("a joining node waits for a leader", peer=peer_ip, reason=error.message)

@@ -36,6 +36,7 @@ COMMONEST = [
     ),
     ("service create -p 8080:http nginx", "such as 8080:80"),
     ("service update --env A=1 web", 'Did you mean "--env-add"?'),
+    ("service update --env-file app.env web", 'Did you mean "--env-add"?'),
     ("service ls --timeout 5s", "--timeout belongs before the command: swarmlet --timeout ... service ls"),
     ("service ps wbe", 'Did you mean "web"?'),
     ("node inspect manger1", 'Did you mean "manager1"?'),

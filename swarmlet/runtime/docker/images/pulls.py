@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from swarmlet.registry.pinning import LOGIN_ADVICE
+from swarmlet.registry.pinning import LOGIN_ADVICE, RATE_LIMIT
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
@@ -137,6 +137,10 @@ async def _until_stalled(pulls: _Pulls, requested: float) -> None:
 
 def _not_pulled(image: str, auth: bytes, reason: str) -> TaskRejected:
     text = f"No such image: {image} ({reason})"
+    if RATE_LIMIT.search(reason):
+        # Managers of all releases recognize a missing image by `text`, so it stays in the error.
+        remedy = "wait, or use another account" if auth else "wait, or give the service a login"
+        return TaskRejected(f"registry rate limit reached: {text}; {remedy}: {LOGIN_ADVICE}")
     if not _DENIAL.search(reason):
         return TaskRejected(text)
     cause = "the service's login may have expired" if auth else "the service has no login for the registry"

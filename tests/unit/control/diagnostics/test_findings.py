@@ -327,6 +327,17 @@ def test_nodes_that_do_not_reach_each_other_in_any_way_are_not_told_of_a_port(sw
     assert output.startswith("unreachable one * one (192.0.2.1) and two (192.0.2.2) do not reach each other")
 
 
+def test_a_node_that_is_not_reached_at_its_advertised_address_is_named(swarm: Swarm) -> None:
+    for node in ("one", "three"):
+        swarm.cut(node, "two")
+        for probe in swarm.report(node).nodes:
+            probe.answered &= probe.node_id != "two"
+
+    (found,) = swarm.findings()
+    assert found.text.startswith("two reaches one, three, but is not reached at 192.0.2.2")
+    assert found.node_id == "two" and "--advertise-addr" in found.advice
+
+
 def test_a_path_on_which_only_encrypted_packets_are_lost_is_told_from_one_that_loses_all(
     swarm: Swarm,
 ) -> None:

@@ -13,6 +13,7 @@ from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.advertise import (
     advertise_address,
     check_data_path,
+    nat_warnings,
     with_current_address,
     with_data_path,
 )
@@ -114,3 +115,11 @@ def test_a_data_path_is_kept_until_the_daemon_is_given_another(tmp_path):
 
     assert with_current_address(joined, config).data_path_addr == "wg0"
     assert with_current_address(joined, replace(config, data_path_addr="eth1")).data_path_addr == ""
+
+
+def test_a_join_from_an_address_that_the_host_lacks_names_the_flag() -> None:
+    (warning,) = nat_warnings("172.31.0.2:2377", "203.0.113.7")
+
+    assert "--advertise-addr" in warning and "203.0.113.7" in warning
+    for seen_from in ("", "172.31.0.2", "127.0.0.1", "::ffff:172.31.0.2", "2001:db8::1"):
+        assert nat_warnings("172.31.0.2:2377", seen_from) == []

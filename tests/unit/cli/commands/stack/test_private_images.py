@@ -107,3 +107,16 @@ def test_another_registry_never_gets_the_services_login(cluster, registry):
 
     assert "--with-registry-auth" in result.output
     assert set(seen) == {None}
+
+
+@pytest.mark.parametrize("is_logged_in", [False, True])
+def test_a_rate_limit_names_the_flag_that_lifts_it(cluster, registry, tmp_path, is_logged_in):
+    responses = [(429, {}, b"")]
+
+    with answering(lambda *_: responses.pop() if responses else (200, {}, b'{"manifests": []}')) as hub:
+        auths = {hub: {"auth": _pair("first")}} if is_logged_in else {}
+        (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
+        result = cluster.run("service", "create", "-d", f"{hub}/web:1")
+
+    assert "--with-registry-auth" in result.output
+    assert ("limits the rate" in result.output) != is_logged_in
