@@ -16,8 +16,8 @@ from swarmlet.api.modes import is_global
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.identity import has_slot_hostname
 from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.storage import Storage, is_shared, name_for
-from swarmlet.rules.volumes import describe_claimed, is_path, is_remote, written_volumes
+from swarmlet.rules.storage import Storage, is_on_file_server, name_for
+from swarmlet.rules.volumes import describe_claimed, is_remote, written_volumes
 from swarmlet.rules.writers import guarded_mounts, why_one_writer
 from swarmlet.store.tables import Tables, data_of, volumes_of
 from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned, unnamed_data
@@ -127,10 +127,7 @@ def guarded_share(view: Tables, task: pb.Task, service_id: str = "") -> str:
     spec = pb.ServiceSpec(task_template=task.spec) if service is None else service.spec
     for mount in guarded_mounts(spec, task.spec):
         name = name_for(task, Storage.of(mount))
-        # A local volume can stand for a path. The node that exports a path has it on its own disk.
-        path = mount.volume_options.driver_config.options.get("device", name)
-        is_on_server = is_path(path) and any(is_shared(node, path) for node in view.nodes)
-        if is_remote(mount) or name in task.shared_paths or is_on_server:
+        if name in task.shared_paths or is_on_file_server(mount, view.nodes, name):
             return describe_claimed(name)
     return ""
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.volumes import expanded, has_mounts, is_remote, local_mounts, volume_names
+from swarmlet.rules.volumes import expanded, has_mounts, is_path, is_remote, local_mounts, volume_names
 
 _OF_THE_SYSTEM = re.compile(
     r"/|/(dev|lib|proc|run|sys|tmp|var/log|var/run)(/.*)?|/var/lib/docker(/containers|/volumes)?|.*\.sock"
@@ -123,6 +123,13 @@ def is_shared(node: pb.Node, path: str) -> bool:
 
     inventory = node.description.volumes
     return depth(inventory.shared_mounts) > depth(inventory.local_mounts)
+
+
+def is_on_file_server(mount: pb.Mount, nodes: Iterable[pb.Node], source: str = "") -> bool:
+    """Whether several nodes can open the mount's data. `source` is the mount's, with templates expanded."""
+    # A local volume can stand for a path. The node that exports a path has it on its own disk.
+    path = mount.volume_options.driver_config.options.get("device", source or Storage.of(mount).source)
+    return is_remote(mount) or (is_path(path) and any(is_shared(node, path) for node in nodes))
 
 
 def _path_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:

@@ -1,65 +1,91 @@
-"""When a service would have a second task that writes to one local volume, and what users are told. Pure.
+"""Which data only one task may have open, and what users are told about a second writer. Pure.
 
-With `single_writer` that is refused. Without the setting it gets a warning; set to false, it is intended.
+`guarded_mounts` defines that exclusive data for scaling, one-off tasks, updates and failover. A second writer
+of any other local volume gets a warning. With `single_writer` set to false, several writers are intended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Collection, Iterable
+from copy import deepcopy
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
 from swarmlet.rules.backups.data_directories import database_mounts
-from swarmlet.rules.storage import data_mounts, storages
-from swarmlet.rules.volumes import describe_volumes, written_volumes
+from swarmlet.rules.storage import Storage, data_mounts, is_on_file_server, storages
+from swarmlet.rules.volumes import (
+    describe_claimed,
+    describe_volumes,
+    is_path,
+    is_remote,
+    local_mounts,
+    written_volumes,
+)
 
 _RISK = "which can destroy a database"
+_PER_TASK = re.compile(r"\.Task\.(ID|Name|Address)\b")
 
 
-def shared_by_tasks(spec: pb.ServiceSpec) -> list[str]:
-    """The local volumes that several tasks of the service may write to on one node."""
-    if spec.task_template.placement.max_replicas == 1 or not _concurrency(spec.mode):
-        return []
-    names = written_volumes(spec.task_template)
-    # Concurrent runs of a job have the same slots.
-    return names if _has_concurrent_runs(spec.mode) else [n for n in names if ".Task.Slot" not in n]
+def second_writer_refusal(
+    spec: pb.ServiceSpec, before: pb.ServiceSpec | None = None, nodes: Iterable[pb.Node] = ()
+) -> str:
+    """Says why the change would give exclusive data a second writer; empty if it would not.
 
-
-def single_writer_refusal(spec: pb.ServiceSpec) -> str:
-    """Why a single writer cannot have this spec; empty if it can. The spec's own setting does not count."""
-    if is_global(spec.mode):
-        names = written_volumes(spec.task_template)
-        cause = "a task on every node"
-        remedy = "use one replica"
-    else:
-        names = shared_by_tasks(spec)
-        cause = _concurrency(spec.mode)
-        remedy = "give each replica its own, such as data-{{.Task.Slot}}"
+    `before` is None for a new service. Data that its tasks share already does not count, so that services
+    from earlier releases remain changeable. A database without `single_writer` may also begin with several
+    replicas, as clusters in Docker's stack files do: that only gets a warning.
+    """
+    is_declared = spec.task_template.placement.single_writer
+    names = _shared(spec, guarded_mounts(spec, spec.task_template), nodes)
+    before = before or pb.ServiceSpec()
+    written = _written_mounts(before)
+    if not is_declared:
+        names &= {Storage.of(mount).source for mount in written}
+    if not is_declared or before.task_template.placement.single_writer:
+        names -= _shared(before, written, nodes)
+    if is_declared and is_global(spec.mode):
+        names.update(written_volumes(spec.task_template))
     if not names:
         return ""
+    remedy = "give each replica its own, such as data-{{.Task.Slot}}"
+    if is_global(spec.mode):
+        remedy = "use one replica"
+    elif any(_export(mount) for mount in _written_mounts(spec) if mount.source in names):
+        remedy += " in both the volume's name and its device"
     return (
-        f"service {spec.name} is the single writer of {describe_volumes(names)}, and cannot have {cause}: "
+        f"{_describe_owner(spec, names)}, and cannot have {_describe_tasks(spec.mode)}: "
         f"{remedy}, or allow several writers with {several_writers_setting(spec)}"
     )
 
 
-def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec) -> str:
-    """Why a single writer cannot go back to that spec, even to one from before it had the setting."""
-    is_single = any(spec.task_template.placement.single_writer for spec in (current, previous))
-    return single_writer_refusal(previous) if is_single else ""
+def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> str:
+    """Says why the service cannot go back to that spec, even to one from before it was a single writer."""
+    if current.task_template.placement.single_writer:
+        previous = deepcopy(previous)
+        previous.task_template.placement.single_writer = True
+    return second_writer_refusal(previous, current, nodes)
 
 
-def second_writer_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
-    """Returns a warning if the change gives a volume a second writer without saying so; else empty."""
-    known = shared_by_tasks(before) if before is not None else []
-    names = [name for name in shared_by_tasks(spec) if name not in known]
-    if not names or spec.task_template.placement.HasField("single_writer"):
+def second_writer_warning(
+    spec: pb.ServiceSpec, before: pb.ServiceSpec | None, nodes: Iterable[pb.Node]
+) -> str:
+    """Returns a warning if the change adds a second writer that is neither intended nor refused."""
+    task = spec.task_template
+    if task.placement.HasField("single_writer") or second_writer_refusal(spec, before, nodes):
+        return ""
+    known = set() if before is None else _shared(before, _written_mounts(before), nodes)
+    on_servers = [mount for mount in guarded_mounts(spec, task) if is_on_file_server(mount, nodes)]
+    if names := _shared(spec, on_servers, nodes) - known:
+        data = _describe_data(names)
+    elif names := _shared(spec, _volume_mounts(task), nodes) - known:
+        data = f"local {describe_volumes(names)}"
+    else:
         return ""
     return (
-        f"with {_concurrency(spec.mode)}, several tasks of service {spec.name} may write to the same local "
-        f"{describe_volumes(names)}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica "
-        f"its own. {_choice(spec)}"
+        f"with {_describe_tasks(spec.mode)}, several tasks of service {spec.name} may write to the same "
+        f"{data}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica its own. {_choice(spec)}"
     )
 
 
@@ -90,7 +116,16 @@ def guarded_mounts(spec: pb.ServiceSpec, task: pb.TaskSpec) -> list[pb.Mount]:
     if allows_writers(spec):
         return []
     mounts = database_mounts(task, is_database=bool(spec.backup.database))
-    return mounts or (data_mounts(task) if spec.task_template.placement.single_writer else [])
+    if not spec.task_template.placement.single_writer:
+        return mounts
+    mounts = mounts or data_mounts(task)
+    return [*mounts, *(mount for mount in _volume_mounts(task) if mount not in mounts)]
+
+
+def own_storages(spec: pb.ServiceSpec) -> list[Storage]:
+    """Returns the data that a second server must not write to: what is on the node, and what is exclusive."""
+    task = spec.task_template
+    return list(dict.fromkeys([*storages(task), *map(Storage.of, guarded_mounts(spec, task))]))
 
 
 def writable_paths(spec: pb.ServiceSpec) -> set[str]:
@@ -117,13 +152,18 @@ def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:
             config.order = order
 
 
-def rerun_refusal(spec: pb.ServiceSpec) -> str:
-    """Why `service run` needs a command for this service; empty if it needs none."""
-    names = written_volumes(spec.task_template)
-    if not names or not spec.task_template.placement.single_writer:
+def rerun_refusal(spec: pb.ServiceSpec, *, has_command: bool) -> str:
+    """Says why a one-off task must not start the service's server; empty if it has no exclusive data."""
+    names = {mount.source for mount in guarded_mounts(spec, spec.task_template)}
+    if not names:
         return ""
+    if has_command:
+        return (
+            f"{_describe_owner(spec, names)}, and this command would start a second server there: use "
+            f'"swarmlet service exec", or first stop the service'
+        )
     return (
-        f"service {spec.name} is the single writer of {describe_volumes(names)}, and without a command this "
+        f"{_describe_owner(spec, names)}, and without a command this "
         f'would start its program a second time: give one, as in "swarmlet service run {spec.name} sh"'
     )
 
@@ -131,7 +171,7 @@ def rerun_refusal(spec: pb.ServiceSpec) -> str:
 def rerun_warning(spec: pb.ServiceSpec) -> str:
     """The warning for `service run` without a command while a task of the service runs; may be empty."""
     names = written_volumes(spec.task_template)
-    if not names or spec.task_template.placement.HasField("single_writer"):
+    if not names or allows_writers(spec) or guarded_mounts(spec, spec.task_template):
         return ""
     return (
         f"without a command, this starts the program of service {spec.name} a second time on its "
@@ -146,6 +186,54 @@ def several_writers_setting(spec: pb.ServiceSpec) -> str:
     return "--single-writer=false"
 
 
+def _written_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
+    return [mount for mount in spec.task_template.container_spec.mounts if not mount.read_only]
+
+
+def _volume_mounts(task: pb.TaskSpec) -> list[pb.Mount]:
+    names = written_volumes(task)
+    return [mount for mount in local_mounts(task) if mount.source in names and not mount.read_only]
+
+
+def _shared(spec: pb.ServiceSpec, mounts: Iterable[pb.Mount], nodes: Iterable[pb.Node]) -> set[str]:
+    """Returns the sources of those mounts that several tasks of the service may have open at once."""
+    if not _describe_tasks(spec.mode):
+        return set()
+    may_share_node = bool(_concurrency(spec.mode)) and spec.task_template.placement.max_replicas != 1
+    # Concurrent runs of a job have the same slots.
+    has_own_slots = not _has_concurrent_runs(spec.mode)
+    names = set()
+    for mount in mounts:
+        # Volumes with different names are the same data if they mount the same directory.
+        location = _export(mount) or mount.source
+        if _PER_TASK.search(location) or (has_own_slots and ".Task.Slot" in location):
+            continue
+        if may_share_node or (".Node" not in location and is_on_file_server(mount, nodes)):
+            names.add(Storage.of(mount).source)
+    return names
+
+
+def _export(mount: pb.Mount) -> str:
+    """Returns the file server's directory that a volume mounts; empty if its options name none."""
+    return mount.volume_options.driver_config.options.get("device", "") if is_remote(mount) else ""
+
+
+def _describe_data(names: Collection[str]) -> str:
+    if any(map(is_path, names)):
+        return ", ".join(map(describe_claimed, sorted(names)))
+    return describe_volumes(names)
+
+
+def _describe_owner(spec: pb.ServiceSpec, names: Collection[str]) -> str:
+    role = "is the single writer of" if spec.task_template.placement.single_writer else "keeps a database in"
+    return f"service {spec.name} {role} {_describe_data(names)}"
+
+
+def _describe_tasks(mode: pb.ServiceMode) -> str:
+    """Names the setting that gives the service several tasks at once; empty if there is none."""
+    return "a task on every node" if is_global(mode) and not _concurrency(mode) else _concurrency(mode)
+
+
 def _choice(spec: pb.ServiceSpec) -> str:
     return f"If that is intended, say so with {several_writers_setting(spec)}. Set to true, it refuses this"
 
@@ -158,8 +246,8 @@ def _concurrency(mode: pb.ServiceMode) -> str:
         return "concurrent runs"
     if replicated.autoscale.max > 1:
         return f"autoscaling to {replicated.autoscale.max} replicas"
-    if replicated.replicas > 1:
-        return f"{replicated.replicas} replicas"
+    if (replicas := replicated.replicas or replicated.stopped_replicas) > 1:
+        return f"{replicas} replicas"
     tasks = min(job.max_concurrent, job.total_completions or job.max_concurrent)
     return f"{tasks} concurrent tasks" if tasks > 1 else ""
 

@@ -113,7 +113,7 @@ def checked_update(
     if current.spec.endpoint_spec.is_router:
         return restarted_router(current.spec, None if is_rollback else requested)
     if is_rollback:
-        if refusal := rollback_refusal(current.spec, requested):
+        if refusal := rollback_refusal(current.spec, requested, view.nodes):
             raise FailedPrecondition(refusal)
         spec = with_present_safeguards(requested, current.spec)
         resolve_networks(view, spec)

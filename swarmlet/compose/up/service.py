@@ -19,7 +19,7 @@ from swarmlet.compose.up.kinds import LOCAL, Mount
 from swarmlet.compose.up.names import service_name
 from swarmlet.rules.project_files import PART_BYTES, is_folder
 from swarmlet.rules.volumes import written_volumes
-from swarmlet.rules.writers import single_writer_refusal
+from swarmlet.rules.writers import second_writer_refusal
 from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"
@@ -275,5 +275,7 @@ def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
         # Also without mounts: Compose keeps the volumes that an image declares.
         task.placement.pin_volumes = True
     is_undecided = is_replicated and not task.placement.HasField("single_writer")
-    if is_undecided and written_volumes(task) and not single_writer_refusal(spec):
+    if is_undecided and written_volumes(task):
         task.placement.single_writer = True
+        if second_writer_refusal(spec):
+            task.placement.ClearField("single_writer")

@@ -29,8 +29,9 @@ from swarmlet.control.resources.services import check_references
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
 from swarmlet.rules.privileges import requested_privileges
-from swarmlet.rules.storage import Storage, storages
-from swarmlet.rules.writers import rerun_refusal, rerun_warning
+from swarmlet.rules.second_server import starts_server
+from swarmlet.rules.storage import Storage, is_on_file_server
+from swarmlet.rules.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
@@ -134,9 +135,6 @@ class Runs:
         task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, self._now())
         container, spec = task.spec.container_spec, request.spec
         has_command = bool(spec.command or request.entrypoint)
-        is_judged = has_own_spec and (request.read_only_data or request.accepts_second_writer)
-        if not (has_command or is_judged) and (refusal := rerun_refusal(service.spec)):
-            raise FailedPrecondition(refusal)
         step = pb.PreStartStep(
             command=request.entrypoint,
             args=spec.command if has_command else container.args,
@@ -156,7 +154,8 @@ class Runs:
             task.slot = replica.slot
             node_id = node_id or replica.node_id
         place(view, service, task, node_id)
-        data = storages(task.spec) if request.read_only_data else ()
+        _check_only_server(view, request, service, task)
+        data = own_storages(service.spec) if request.read_only_data else ()
         for mount in container.mounts:
             mount.read_only |= Storage.of(mount) in data
         return task
@@ -246,6 +245,23 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
             raise NotFound(f"no such service: {reference}") from None
     newest = max(tasks, key=lambda t: (is_to_run(t.desired_state), t.created_at.ToNanoseconds()))
     return find_named(view.services, newest.service_id), newest
+
+
+def _check_only_server(view: Tables, request: pb.RunTaskRequest, service: pb.Service, task: pb.Task) -> None:
+    """Raises FailedPrecondition if the one-off task would be a second server on exclusive data."""
+    spec, container = service.spec, task.spec.container_spec
+    has_command = bool(request.spec.command or request.entrypoint)
+    is_checked_by_client = request.read_only_data or request.accepts_second_writer
+    if spec.task_template.placement.single_writer and not has_command:
+        is_refused = not (is_checked_by_client and request.HasField("service_spec"))
+    else:
+        is_server = not has_command or starts_server([*container.command, *container.args])
+        node_ids = {other.node_id for other in view.tasks.find("service", service.id) if is_occupying(other)}
+        is_remote = any(is_on_file_server(mount, view.nodes) for mount in guarded_mounts(spec, task.spec))
+        is_open = bool(node_ids) if is_remote or not task.node_id else task.node_id in node_ids
+        is_refused = is_server and is_open and not is_checked_by_client
+    if is_refused and (refusal := rerun_refusal(spec, has_command=has_command)):
+        raise FailedPrecondition(refusal)
 
 
 def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:

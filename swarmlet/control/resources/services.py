@@ -62,7 +62,7 @@ from swarmlet.rules.revision import (
     is_unseen,
 )
 from swarmlet.rules.secret_variables import variable_value
-from swarmlet.rules.writers import rollback_refusal, single_writer_refusal
+from swarmlet.rules.writers import rollback_refusal, second_writer_refusal
 from swarmlet.store.following import add_follow_status
 from swarmlet.store.former_addresses import remember_virtual_ips
 from swarmlet.store.store import Transaction
@@ -254,7 +254,7 @@ class Services(ControlBase):
         if spec is None and not current.HasField("previous_spec"):
             raise FailedPrecondition(f"service {current.id} does not have a previous spec")
         previous = spec or with_present_safeguards(current.previous_spec, current.spec)
-        if refusal := rollback_refusal(current.spec, previous):
+        if refusal := rollback_refusal(current.spec, previous, view.nodes):
             raise FailedPrecondition(refusal)
         if gone := rejoin_networks(view, previous, network_names(revisions_of(view, current))):
             raise NotFound(f"service {current.spec.name} cannot be rolled back: {gone}")
@@ -343,7 +343,8 @@ def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
     require_features(spec, view.feature_level)
     if any(is_ipv6_only(p) and p.publish_mode == pb.PUBLISH_MODE_INGRESS for p in spec.endpoint_spec.ports):
         require_feature("publishing a port on an IPv6 address", IPV6_PORTS_LEVEL, view.feature_level)
-    if spec.task_template.placement.single_writer and (refusal := single_writer_refusal(spec)):
+    current = view.services.by_name(spec.name)
+    if refusal := second_writer_refusal(spec, None if current is None else current.spec, view.nodes):
         raise FailedPrecondition(refusal)
     if folder_names(spec.task_template.container_spec):
         require_feature("a writable folder of a project", PROJECT_FOLDERS_LEVEL, view.feature_level)

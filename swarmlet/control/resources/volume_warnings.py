@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.storage import storages
+from swarmlet.rules.storage import data_mounts
 from swarmlet.rules.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
 from swarmlet.rules.writers import second_writer_warning
 from swarmlet.store.tables import Tables
@@ -23,7 +23,7 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
     warnings = [
         unpinned,
         # The first one names the setting too. For a service that exists, a second writer is a loss.
-        "" if unpinned or before is not None else second_writer_warning(spec, None),
+        "" if unpinned or before is not None else second_writer_warning(spec, None, view.nodes),
         _idle_setting_warning(spec, before),
         _unnamed_warning(spec, before),
         *sharing_warnings(view, spec, before, (service.spec for service in view.services)),
@@ -72,11 +72,11 @@ def _idle_setting_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
     def is_idle(task: pb.TaskSpec) -> bool:
         placement = task.placement
         # With pinning, the image may declare a volume that only its node knows of.
-        return placement.single_writer and not placement.pin_volumes and not storages(task)
+        return placement.single_writer and not placement.pin_volumes and not data_mounts(task)
 
     if not is_idle(spec.task_template) or (before is not None and is_idle(before.task_template)):
         return ""
-    return f"--single-writer protects nothing: service {spec.name} writes to no named local volume or path"
+    return f"--single-writer protects nothing: service {spec.name} writes to no named volume or path"
 
 
 def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:

@@ -39,7 +39,7 @@ def prepare_earlier_spec(
         rejoin_networks(view, spec, network_names(revisions_of(view, service)))
         or _missing_reference(view, spec)
         or spec_refusal(view.cluster(), spec)
-        or rollback_refusal(service.spec, spec)
+        or rollback_refusal(service.spec, spec, view.nodes)
     )
     return spec, obstacle
 

@@ -45,8 +45,9 @@ from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_second_server
-from swarmlet.rules.storage import storages
-from swarmlet.rules.writers import allows_writers
+from swarmlet.rules.storage import Storage
+from swarmlet.rules.volumes import is_remote
+from swarmlet.rules.writers import allows_writers, own_storages
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import ServiceChange, make_plan
 from swarmlet.stack.state import read_state
@@ -247,14 +248,14 @@ def _protect_data(
     own = stack_filter(project.name())
     services, tasks = client.find(pb.Service, own), client.find(pb.Task, own)
     active = {task.service_id for task in tasks if not task.one_off and not is_terminal(task.status.state)}
-    data = storages(spec.task_template)
+    data = own_storages(spec)
     places = {storage.place for storage in data}
     writers = [
         each.spec
         for each in services
         if each.id in active
         and not allows_writers(each.spec)
-        and any(storage.place in places for storage in storages(each.spec.task_template))
+        and any(storage.place in places for storage in own_storages(each.spec))
     ]
     rival = next((each for each in writers if starts_second_server(request, spec, each)), None)
     if rival is None or is_allowed:
@@ -265,6 +266,9 @@ def _protect_data(
         return
     require_feature("compose run", PROJECT_FOLDERS_LEVEL, level)
     request.read_only_data = True
+    # A leader of release 0.7 would leave the volumes of file servers writable.
+    for mount in request.service_spec.task_template.container_spec.mounts:
+        mount.read_only |= is_remote(mount) and Storage.of(mount) in data
     hint = f'use "swarmlet compose exec", stop the service, or allow two writers with {ALLOW_FLAG}'
     listed = ", ".join(map(str, data))
     warn([f"Read-only, as this would be a second server beside {rival.name}: {listed}. To write, {hint}"])

@@ -299,7 +299,7 @@ _SWITCHES: tuple[tuple[str, str], ...] = (
     ("--privileged", "Give extended privileges to the containers"),
     ("-q --quiet", "Suppress progress output"),
     ("--read-only", "Mount the container's root filesystem as read only"),
-    ("--single-writer", "Refuse a second task that would write to the same local volume"),
+    ("--single-writer", "Refuse a second task that would write to the same data"),
     (
         "--sticky-volumes",
         "Start replacements on the node that has the task's volumes, if it can run them",

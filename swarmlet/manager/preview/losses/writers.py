@@ -21,6 +21,7 @@ from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import (
     allows_writers,
     rollout_configs,
+    second_writer_refusal,
     second_writer_warning,
     several_writers_setting,
     stop_first_flags,
@@ -41,7 +42,7 @@ def volume_writers(change: ProposedChange) -> Iterator[pb.Loss]:
     writers: dict[str, list[pb.ServiceSpec]] = {}
     for spec in change.specs.values():
         current = view.services.by_name(spec.name)
-        if current is not None and (warning := second_writer_warning(spec, current.spec)):
+        if current is not None and (warning := second_writer_warning(spec, current.spec, view.nodes)):
             has_data = any(_has_data(change, name) for name in written_volumes(current.spec.task_template))
             yield _loss(spec, warning, "", has_data=has_data)
         known = _volumes(change, current.spec) if current is not None else {}
@@ -73,6 +74,7 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
     present = trial.before.tasks.find("service", current.id) if current is not None else []
     used = {(task.node_id, path) for task in filter(is_desired, present) for path in written_paths(task)}
     was_alone = current is None or current.spec.mode.replicated.replicas <= 1
+    is_refused = second_writer_refusal(spec, None if current is None else current.spec, trial.before.nodes)
     seen: set[tuple[str, str]] = set()
     for slot in outcome.successor_ids:
         task = trial.successor(outcome, slot) or pb.Task()
@@ -84,7 +86,7 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
             has_data = filled_at(trial.before, path, task.node_id) is not None
             is_new = (task.node_id, path) not in used
             for other in _other_writers(trial, task, path):
-                if other.name == spec.name and was_alone:
+                if other.name == spec.name and was_alone and not is_refused:
                     text = f"several tasks of service {spec.name} would write to {storage}, {_RISK}"
                     yield _loss(spec, text, f"use one replica, or {_intended(spec)}", has_data=has_data)
                 elif other.name != spec.name and is_new and _excludes(change, spec, other, storage):
