@@ -14,6 +14,7 @@ from swarmlet.api.logposition import LogPosition
 from swarmlet.control.forwarding import DEADLINE_SECONDS
 from swarmlet.control.interface import CallOptions, ControlInterface, Unary
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin, warnings_of
+from swarmlet.rules.unpinned_images import misses_rebuild, rebuild_warning
 
 LEADERLESS_TIMEOUT_SECONDS: Final = 30.0
 """How long a reader waits for a new leader."""
@@ -90,6 +91,12 @@ async def pin_image(node: Node, task: pb.TaskSpec, current: pb.Service | None = 
         raise FailedPrecondition(error)
     pinned.apply_to(task)
     return warnings_of([pinned])
+
+
+async def rebuild_warnings(node: Node, current: pb.Service, spec: pb.ServiceSpec) -> list[str]:
+    """Returns a warning if the update to `spec` would miss an image that was rebuilt under its tag."""
+    is_missed = misses_rebuild(current, spec) and await _is_for_containers(node)
+    return [rebuild_warning([spec.name])] if is_missed else []
 
 
 async def _is_for_containers(node: Node) -> bool:

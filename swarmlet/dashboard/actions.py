@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -20,7 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.frontend import Node, pin_image, send_request
+from swarmlet.control.frontend import Node, pin_image, rebuild_warnings, send_request
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.dashboard import stacks
@@ -184,6 +185,10 @@ async def _update(requested: ActionRequest) -> Warnings:
             del container.env[:]
             container.env.extend([*kept, *added])
 
+    if image:
+        edited = deepcopy(found.service.spec)
+        edit(edited)
+        warnings = [*warnings, *await rebuild_warnings(requested.node, found.service, edited)]
     return [*warnings, *await _changed(requested, edit)]
 
 

@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.frontend import pin_image
+from swarmlet.control.frontend import pin_image, rebuild_warnings
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.images import pins_itself, registry_auth
 from swarmlet.engineapi.params import filters_of, message_of, object_version, strict_flag
@@ -85,6 +85,9 @@ async def update(request: web.Request) -> web.Response:
     requested = pb.UpdateServiceRequest(service_id=current.id, version=version, spec=spec, rollback=rollback)
     updated = await control_of(request).update_service(requested)
     _note_update(request, current, updated.service)
+    if updated.service.spec == current.spec:
+        # Clients always send the whole spec, so only an update without changes shows what the user is after.
+        warnings += await rebuild_warnings(node_of(request), current, current.spec)
     return json_response({"Warnings": [*warnings, *updated.warnings] or None})
 
 

@@ -226,6 +226,7 @@ def task_row(task: pb.Task) -> Row:
         "error": status.err,
         "message": status.message if status.err else "",
         "closedPorts": describe_closed(status.closed_ports) if status.closed_ports.ports else "",
+        "build": status.container_status.image_fingerprint if is_running(task) and not task.one_off else "",
         "exit": status.container_status.exit_code,
         "restarts": task.restarts,
         "lostAt": seconds(task.node_lost_at),

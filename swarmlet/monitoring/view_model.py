@@ -23,7 +23,7 @@ from swarmlet.monitoring.problems.detection import Health, Problem
 from swarmlet.monitoring.problems.disks import disk_problem
 from swarmlet.monitoring.problems.folding import Holders, claim_holders, folded, with_suspects
 from swarmlet.monitoring.problems.gaps import gap_problem
-from swarmlet.monitoring.problems.images import image_problems
+from swarmlet.monitoring.problems.images import image_problems, mixed_builds_problem
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.problems.memory import OomProblems, memory_problem
@@ -57,6 +57,7 @@ class ViewModel:
         self._changed: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._gone: dict[str, set[str]] = {kind: set() for kind in ROWS}
         self._service_problems: dict[str, Problem] = {}
+        self._build_problems: dict[str, Problem | None] = {}
         self._backups = BackupProblems()
         self._oom = OomProblems()
         self.work = WorkProblems()
@@ -123,6 +124,7 @@ class ViewModel:
         self._gone[kind].add(object_id)
         if kind == "service":
             self._health.pop(object_id, None)
+            self._build_problems.pop(object_id, None)
             self._progress.pop(object_id, None)
             self._service_problems.pop(object_id, None)
         if kind == "task":
@@ -225,6 +227,9 @@ class ViewModel:
     ) -> None:
         service_id = service["id"]
         tasks = self._tasks_of.get(service_id, {}).values()
+        self._build_problems[service_id] = (
+            None if is_under_way(service) else mixed_builds_problem(service, tasks, self._rows["node"])
+        )
         slots = self._rollouts.slots(service_id)
         health = problems.health_of(service, slots, now, moved)
         if health != self._health.get(service_id):
@@ -271,6 +276,7 @@ class ViewModel:
                 *disks,
                 *volumes,
                 *filter(None, map(problems.opened_path_problem, services)),
+                *filter(None, self._build_problems.values()),
                 *image_problems(services, self._rows["followed_tag"].values()),
                 *self._backups.problems(now, self._service_problems),
                 *filter(None, certificates),

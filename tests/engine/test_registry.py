@@ -185,3 +185,22 @@ async def test_tag_is_asked_for_each_time_and_taken_as_it_is_here_when_nobody_an
     registry.process.terminate()
     registry.process.wait()
     assert await registry.which(runtime) == "second"
+
+
+async def test_tasks_report_which_build_of_a_tag_they_run(runtime: DockerRuntime, registry: Registry) -> None:
+    async def fingerprint() -> str:
+        credentials = json.dumps({"username": USER, "password": PASSWORD}).encode()
+        task = make_task(f"t{uuid.uuid4().hex[:12]}", "true", pull_auth=credentials)
+        task.spec.container_spec.image = registry.image
+        controller = runtime.controller(task, RESOURCES, no_progress)
+        await controller.prepare()
+        await controller.start()
+        status = controller.container_status()
+        assert status is not None
+        return status.image_fingerprint
+
+    registry.push(change="ENV V=1")
+    first, second = await fingerprint(), await fingerprint()
+    registry.push(change="ENV V=2")
+
+    assert first == second != await fingerprint()

@@ -2926,9 +2926,12 @@ class ContainerStatus(_message.Message):
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
+    IMAGE_FINGERPRINT_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
+    image_fingerprint: _builtins.str
+    """Equal for containers of the same build of an image. Only for images that are not pinned to a digest."""
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
     @_builtins.property
@@ -2941,10 +2944,11 @@ class ContainerStatus(_message.Message):
         exit_code: _builtins.int = ...,
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         oom_kills: Global___OomKills | None = ...,
+        image_fingerprint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oom_kills", b"oom_kills"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

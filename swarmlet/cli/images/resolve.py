@@ -25,6 +25,7 @@ from swarmlet.compose import IMAGE_LABEL
 from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
 
@@ -84,6 +85,12 @@ def put_images(
         (kept.get(spec.name) or lookups[spec.name].found).apply_to(spec.task_template)
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
     return {name: lookup.found for name, lookup in lookups.items()}
+
+
+def rebuild_warnings(client: Client, updates: Iterable[tuple[pb.Service, pb.ServiceSpec]]) -> list[str]:
+    """Returns a warning if any of these updates, each a service and its new spec, would miss a rebuilt image."""
+    names = sorted(after.name for before, after in updates if misses_rebuild(before, after))
+    return [rebuild_warning(names)] if names and _is_for_containers(client) else []
 
 
 def list_images(client: Client) -> Sequence[pb.ListedImage]:
@@ -199,7 +206,8 @@ def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) ->
 
 def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
     """Whether `before` is the same image, pushed or with a digest, which the registry did not return now."""
-    return bool(found.reason) and (is_pushed(before.name) or f"{before.name}@".startswith(f"{found.name}@"))
+    is_same = is_pushed(before.name) or f"{before.name}@".startswith(f"{found.name}@")
+    return bool(found.reason) and is_same and not is_unpinned(before.name)
 
 
 def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None:

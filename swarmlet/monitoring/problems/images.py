@@ -1,9 +1,10 @@
-"""Problems of services that follow their image's tag, where nobody is at a terminal to see them. Pure."""
+"""Problems of images: a followed tag that is not rolled out, and replicas that run different builds. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
+from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.monitoring.problems.detection import WARNING, Problem
 from swarmlet.monitoring.rows import Row
 
@@ -14,6 +15,31 @@ def image_problems(services: Iterable[Row], tags: Iterable[Row]) -> Iterator[Pro
     for service in services:
         if (tag := by_name.get(service["follows"])) is not None and (found := _problem(service, tag)):
             yield found
+
+
+def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row]) -> Problem | None:
+    """Returns a problem if running tasks on one platform have different builds of the service's image."""
+    if service["iteration"] is not None:
+        return None
+    by_platform: dict[str, dict[str, set[str]]] = {}
+    for task in tasks:
+        if "build" in task and task.get("image") == service["image"] and (node := nodes.get(task["node"])):
+            by_platform.setdefault(node["platform"], {}).setdefault(task["build"], set()).add(node["name"])
+    builds = next((builds for builds in by_platform.values() if len(builds) > 1), None)
+    if builds is None:
+        return None
+    name, image = service["name"], service["image"]
+    places = elide(sorted(f"one on {elide(sorted(names))}" for names in builds.values()))
+    return Problem(
+        WARNING,
+        "image",
+        service["id"],
+        f"The replicas of {name} run different builds",
+        f"Image {image} is not pinned to a digest, and {len(builds)} builds of it run: {places}.",
+        advice=f'Run "swarmlet image push {image}" where the right build is, and deploy the name that it prints. '
+        f'If all nodes have the right build, run "swarmlet service restart {name}".',
+        cause_id="mixed-builds",
+    )
 
 
 def _problem(service: Row, tag: Row) -> Problem | None:

@@ -21,6 +21,7 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.rules.engineoptions import newer_options
 from swarmlet.rules.stop_settings import grace_period_ns, stop_signal
+from swarmlet.rules.unpinned_images import is_unpinned
 from swarmlet.rules.volumes import volume_names
 from swarmlet.runtime.base import (
     Execution,
@@ -49,6 +50,7 @@ from swarmlet.runtime.docker.errors import cause_first, without_passwords
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
 from swarmlet.runtime.docker.health import with_health_check
 from swarmlet.runtime.docker.host_ports import naming_programs
+from swarmlet.runtime.docker.images.fingerprint import image_fingerprint
 from swarmlet.runtime.docker.images.pulls import lacks_image
 from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker.networks.hosts_file import hidden
@@ -81,6 +83,7 @@ class DockerController(Controller):
         self._acting: asyncio.Task[Any] | None = None
         self._renewed = inside_project_files(task)
         """The targets of unnamed volumes that are not passed on."""
+        self._image_fingerprint = task.status.container_status.image_fingerprint
 
     async def prepare(self) -> None:
         with self._waiting_for("the Docker Engine to create its container"):
@@ -134,6 +137,10 @@ class DockerController(Controller):
             container.update_from(await self._runtime.engine.inspect(container.id))
             if self._runtime.networks.is_on_overlay(self._task):
                 container.host_address = await self._runtime.networks.host_address(container.id)
+            if not self._image_fingerprint and is_unpinned(self._task.spec.container_spec.image):
+                with contextlib.suppress(EngineRefused):
+                    image_id = container.inspected.get("Image", "")
+                    self._image_fingerprint = await image_fingerprint(self._runtime.engine, image_id)
         self._runtime.watch_data(container)
         if container.health:
             await self._until_healthy(container)
@@ -246,6 +253,7 @@ class DockerController(Controller):
         return pb.ContainerStatus(
             container_id=container.id,
             pid=container.pid,
+            image_fingerprint=self._image_fingerprint,
             exit_code=container.exit_code or 0,
             unnamed_volumes=reported(self._task, container.inspected, self._renewed),
             oom_kills=container.oom.kills(self._task.status.container_status.oom_kills),

@@ -138,7 +138,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     in_vain: list[str] = []
 
     def edit(found: pb.Service) -> None:
-        spec = found.spec
+        spec, before = found.spec, deepcopy(found)
         in_vain[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
             for flag, position in unmatched_removals(spec, given)
@@ -149,6 +149,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         if lookup is not None:
             lookup.found.apply_to(spec.task_template)
             container.pull_auth = lookup.login
+            in_vain.extend(rebuild_warnings(client, [(before, spec)]))
         elif given["with_registry_auth"]:
             container.pull_auth = _credentials(container.image, given)
 
@@ -158,7 +159,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     resolve_files(client, given["secret_add"], given["config_add"])
     warnings: Iterable[str] = ()
     if (image := given["image"]) is not None:
-        from swarmlet.cli.images.resolve import Lookup, resolve
+        from swarmlet.cli.images.resolve import Lookup, rebuild_warnings, resolve
 
         lookup = Lookup(image, _credentials(image, given), client.get(pb.Service, args[0]))
         resolve(client, lookup, send_request=not given["no_resolve_image"])

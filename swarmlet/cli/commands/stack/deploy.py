@@ -15,7 +15,7 @@ from swarmlet.api.taskcause import cause_of
 from swarmlet.cli.commands.stack.remove import wait_for_former_tasks
 from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
 from swarmlet.cli.images.build import build_images
-from swarmlet.cli.images.resolve import put_images
+from swarmlet.cli.images.resolve import put_images, rebuild_warnings
 from swarmlet.cli.output.screen import display_for
 from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
 from swarmlet.cli.wait.timeout import may_be_left
@@ -87,6 +87,12 @@ def carry_out(
     losses = result_of(losses_of_plan(cluster, plan))
     if not given.get("allow_data_loss", True):
         refuse_data_loss(losses, ALLOW_FLAG)
+    if "resolve_image" in given:
+        # Only the commands that deploy files have this flag.
+        updates = [
+            (change.current, change.requested) for change in plan.services if change.current is not None
+        ]
+        plan = replace(plan, warnings=[*plan.warnings, *rebuild_warnings(client, updates)])
     if given.get("dry_run"):
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return

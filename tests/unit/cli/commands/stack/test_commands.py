@@ -351,14 +351,14 @@ def test_a_deploy_goes_back_to_the_files_image_also_while_the_registry_is_away(c
 
 def test_services_that_keep_their_images_for_the_same_reason_are_told_together(cluster: Cluster) -> None:
     cluster.runtime = "docker"
-    with answering(lambda _path, _request: (404, {}, b"")) as registry:
-        pass
-    stack = f"services: {{web: {{image: '{registry}/web:1'}}, db: {{image: '{registry}/db:1'}}}}"
+    with answering(lambda _path, _request: (200, {}, b'{"manifests": []}')) as registry:
+        stack = f"services: {{web: {{image: '{registry}/web:1'}}, db: {{image: '{registry}/db:1'}}}}"
+        deploy(cluster, stack, "--detach")
 
-    first = deploy(cluster, stack, "--detach")
     later = deploy(cluster, stack, "--detach")
+    unpinned = deploy(cluster, stack.replace(":1'", ":2'"), "--detach")
 
-    assert first.count("could not be accessed on a registry") == 1
+    assert unpinned.count("could not be accessed on a registry") == 1
     assert later.count("cannot connect") == 1
     assert "services shop_db, shop_web keep their images: cannot connect" in later
 
