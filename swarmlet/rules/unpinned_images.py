@@ -29,7 +29,7 @@ def misses_rebuild(service: pb.Service, after: pb.ServiceSpec) -> bool:
 def rebuild_warning(names: Sequence[str]) -> str:
     """Returns the warning for the services of which `misses_rebuild` is true."""
     return (
-        f"no task of {', '.join(names)} is replaced: the image has the same tag and no digest, so a rebuild is "
-        f'not noticed. "swarmlet service restart {" ".join(names)}" runs the build that each node has; '
+        f"no task of {', '.join(names)} is replaced: the image has the same tag and no digest, so a rebuild "
+        f'is not noticed. "swarmlet service restart {" ".join(names)}" runs the build that each node has; '
         '"swarmlet image push IMAGE" gives a build a name that all nodes can run'
     )

@@ -88,7 +88,7 @@ def put_images(
 
 
 def rebuild_warnings(client: Client, updates: Iterable[tuple[pb.Service, pb.ServiceSpec]]) -> list[str]:
-    """Returns a warning if any of these updates, each a service and its new spec, would miss a rebuilt image."""
+    """Returns a warning if any update, given as a service and its new spec, would miss a rebuilt image."""
     names = sorted(after.name for before, after in updates if misses_rebuild(before, after))
     return [rebuild_warning(names)] if names and _is_for_containers(client) else []
 

@@ -36,8 +36,8 @@ def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str,
         service["id"],
         f"The replicas of {name} run different builds",
         f"Image {image} is not pinned to a digest, and {len(builds)} builds of it run: {places}.",
-        advice=f'Run "swarmlet image push {image}" where the right build is, and deploy the name that it prints. '
-        f'If all nodes have the right build, run "swarmlet service restart {name}".',
+        advice=f'Run "swarmlet image push {image}" where the right build is, and deploy the name that it '
+        f'prints. If all nodes have the right build, run "swarmlet service restart {name}".',
         cause_id="mixed-builds",
     )
 
