@@ -103,6 +103,12 @@ def awaits_ports(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_RUNNING and task.status.not_ready.is_starting
 
 
+def has_closed_port(task: pb.Task) -> bool:
+    """Whether an expected port is closed, or has never accepted. A task that is only busy has none."""
+    status = task.status
+    return status.HasField("not_ready") and (status.not_ready.is_starting or bool(status.closed_ports.ports))
+
+
 def is_starting(task: pb.Task) -> bool:
     """Whether the task has neither ended nor been ready yet."""
     return task.status.state < pb.TASK_STATE_RUNNING or awaits_ports(task)

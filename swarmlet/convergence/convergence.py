@@ -23,7 +23,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_desired, is_running, is_running_healthy, is_terminal
+from swarmlet.api.taskstate import has_closed_port, is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
@@ -239,9 +239,7 @@ class Convergence:
         if was_rolled_back or status.state in PAUSED:
             self._cause = self._cause or self._cause_of(status)
         if status.state == pb.UPDATE_STATE_PAUSED:
-            failed = self.failed_task() or pb.Task()
-            remedy = remedy_for_pause(service, is_not_ready=failed.status.not_ready.is_overdue)
-            raise NotConverged(f"{self._cause}{ending(status)}{remedy}")
+            raise NotConverged(f"{self._cause}{ending(status)}{remedy_for_pause(service)}")
         if status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
             raise NotConverged(
                 f"{self._cause}. The rollback is paused too: see `swarmlet service ps {self.name}`, "
@@ -338,9 +336,7 @@ class Convergence:
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
         is_rolling = service.update_status.state in ROLLING
-        is_awaited = task.status.HasField("not_ready") and (
-            is_rolling or slot.running_seconds < READY_SECONDS
-        )
+        is_awaited = has_closed_port(task) and (is_rolling or slot.running_seconds < READY_SECONDS)
         is_serving = is_running_healthy(task) and not is_awaited
         is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
         if is_steady:

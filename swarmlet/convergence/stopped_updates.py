@@ -13,7 +13,7 @@ def describe_gate(service: pb.Service) -> str:
     return f"its update is still paused, and its tasks keep their revision ({status.message})"
 
 
-def remedy_for_pause(service: pb.Service, *, is_not_ready: bool = False) -> str:
+def remedy_for_pause(service: pb.Service) -> str:
     name = service.spec.name
     if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
@@ -21,7 +21,7 @@ def remedy_for_pause(service: pb.Service, *, is_not_ready: bool = False) -> str:
     if cannot_roll_back(service.update_status) or not service.HasField("previous_spec"):
         return f"The update is paused: see `swarmlet service ps {name}`"
     remedy = f"The update is paused: go back with `swarmlet service rollback {name}`"
-    if is_not_ready:
+    if service.update_status.failed_port_check:
         remedy += (
             f", or, if the port is closed on purpose, run `swarmlet service update --no-port-check {name}`"
         )

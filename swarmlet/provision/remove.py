@@ -27,7 +27,7 @@ from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
 from swarmlet.provision.rolling import reporter, why_not_empty
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.losses import describe_loss, loses_data
-from swarmlet.rules.slot_tasks import Phase, group_slots
+from swarmlet.rules.slot_tasks import group_slots, is_awaited
 
 _COMMAND = "node rm --uninstall"
 _ELECTION_TIMEOUT_SECONDS = 90.0
@@ -206,7 +206,7 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
         found.spec.availability = pb.NODE_AVAILABILITY_DRAIN
 
     def not_running() -> list[pb.Task]:
-        waiting = (slot.task for slot in group_slots(client.find(pb.Task)) if slot.phase is Phase.WAITING)
+        waiting = (slot.task for slot in group_slots(client.find(pb.Task)) if is_awaited(slot.task))
         return [task for task in waiting if (task.service_id, task.slot) in slots]
 
     def why_not_replaced() -> str:

@@ -103,6 +103,8 @@ class TaskFailed:
     is_rejected: bool = False
     rollback: Rollback | None = None
     """None pauses the update."""
+    is_overdue: bool = False
+    """Whether the task keeps running, and was not ready in time."""
 
 
 @dataclass(frozen=True)
@@ -218,7 +220,6 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     change = classify(service.spec, spec)
     state = service.update_status.state
     is_in_flight = state in (*UPDATING, *PAUSED)
-    ends_port_check = spec.no_port_check and not service.spec.no_port_check
     if spec == service.spec:
         if state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             # Scripts take this state for the result of the deployment that has just succeeded.
@@ -232,7 +233,8 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
         _amend(service, spec)
         service.ClearField("update_status")
     may_fix_failure = change is Change.PLACEMENT and service.update_status.failed_before_start
-    if state in PAUSED and (change is Change.NONE or may_fix_failure or ends_port_check):
+    may_fix_failure |= spec.no_port_check and service.update_status.failed_port_check
+    if state in PAUSED and (change is Change.NONE or may_fix_failure):
         _resume(service, now)
 
 
@@ -344,6 +346,7 @@ def _fail(service: pb.Service, failure: TaskFailed) -> None:
         service.gate.ClearField("step_task_id")
     status.output = failure.output or status.output
     status.failed_before_start = failure.has_no_node or failure.is_rejected
+    status.failed_port_check = failure.is_overdue
     if is_rolling_back(service):
         _set_state(service, pb.UPDATE_STATE_ROLLBACK_PAUSED, message)
         return

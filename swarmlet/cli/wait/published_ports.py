@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_running
+from swarmlet.api.taskstate import has_closed_port, is_running
 from swarmlet.cli.wait.urls import expects_certificate
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
@@ -141,7 +141,7 @@ def readiness_warnings(tasks: Iterable[tuple[str, pb.Task]]) -> list[str]:
     """Returns warnings for the named tasks that are not ready, or have moved to another port."""
     reasons = []
     for name, task in tasks:
-        if is_running(task) and task.status.HasField("not_ready"):
+        if is_running(task) and has_closed_port(task):
             reasons.append((name, f"not ready: {task.status.not_ready.reason}"))
         elif task.status.observed_ports.abandoned:
             reasons.append((name, describe_abandoned(task.status.observed_ports)))

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_ready, is_running, is_unhealthy
+from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.replacement import may_be_joined
@@ -39,6 +39,7 @@ from swarmlet.manager.orchestrator.update_events import fail_update, send_event
 from swarmlet.manager.reconcile import Edit, ReconcilePlan
 from swarmlet.rules import updates
 from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.readiness import is_overdue
 from swarmlet.rules.slot_tasks import (
     Phase,
     Progress,
@@ -233,16 +234,12 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
 
     A busy one holds nothing back.
     """
-    status = slot.task.status
-    is_closed = status.not_ready.is_starting or (
-        status.HasField("not_ready") and bool(status.closed_ports.ports)
-    )
     return (
         slot.progress is Progress.DONE
         and slot.failed is None
         and is_running(slot.task)
-        and (is_closed or is_unhealthy(slot.task))
-        and not status.not_ready.is_overdue
+        and (has_closed_port(slot.task) or is_unhealthy(slot.task))
+        and not slot.task.status.not_ready.is_overdue
     )
 
 
@@ -293,6 +290,7 @@ def _stop_on_failure(context: PlanContext, slots: list[SlotUpdate], plan: Reconc
         _reason(context, task),
         has_no_node=waits_for_node(task),
         is_rejected=task.status.state == pb.TASK_STATE_REJECTED,
+        is_overdue=is_overdue(task, context.service),
     )
     plan.edits.append(fail_update(context, failure))
     return True

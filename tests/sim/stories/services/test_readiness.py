@@ -311,3 +311,35 @@ async def test_the_compose_key_turns_the_check_off(site):
     await site.operator.start(replicas=(1,), has_volumes=False, extension={"no_port_check": True})
 
     assert [task.expected_ports.is_disabled for task in site.operator.running()] == [True]
+
+
+@story(site)
+async def test_the_flag_does_not_resume_an_update_that_a_crash_has_paused(site):
+    await site.create()
+    assert "--no-port-check" not in (await site.update("late:60")).stderr
+
+    await site.run("service update -d --no-port-check web")
+
+    assert "The update of web is paused" in await site.output("status")
+
+
+@story(site)
+async def test_scaling_neither_waits_for_a_busy_replica_nor_warns_of_it(site):
+    await site.create()
+    busy = site.listening()[0]
+    busy.accepts, busy.queue = False, [object()]
+    await asyncio.sleep(5)
+    began = site.world.time()
+
+    result = await site.run("service scale web=4")
+
+    assert (result.status, "not ready" in result.stdout + result.stderr) == (0, False)
+    assert site.world.time() - began < 9 and not all(map(is_ready, site.operator.running()))
+
+
+@story(site)
+async def test_a_reboot_ends_only_when_the_replicas_of_its_node_are_ready_again(site):
+    await site.create("-p 8000:80 --replicas-max-per-node 1", "web:60", replicas=2)
+
+    assert (await site.run("node reboot w0")).status == 0
+    assert (len(site.sockets), len(site.listening())) == (3, 2)
