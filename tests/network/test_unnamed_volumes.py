@@ -31,6 +31,14 @@ def engine_volumes(lab, host):
     return set(lab.lab("exec", host, "--", "docker", "volume", "ls", "-q").split())
 
 
+def stop_without_history(lab, service):
+    """Stops the service, and has its containers removed: they would hold on to their volumes."""
+    lab.swarmlet("service", "scale", f"{service}=0")
+    lab.swarmlet("swarm", "update", "--task-history-limit", "0")
+    lab.until(lambda: not lab.tasks(service, running=False), "no task")
+    lab.swarmlet("swarm", "update", "--task-history-limit", "1")
+
+
 def rows_of(lab, service):
     return lab.swarmlet("service", "exec", service, "busybox", "cat", "/var/lib/db/rows").split()
 
@@ -43,7 +51,7 @@ def test_written_volumes_are_kept_within_a_limit_and_can_be_read_and_removed(lab
     for _ in range(5):
         lab.swarmlet("service", "restart", "--allow-data-loss", "loose")
 
-    lab.swarmlet("service", "scale", "loose=0")
+    stop_without_history(lab, "loose")
 
     lab.until(lambda: len(engine_volumes(lab, "worker1")) == 4, "the three newest and the largest")
     lab.lab("kill", "worker1")
@@ -64,8 +72,7 @@ def test_next_task_of_a_pinned_slot_gets_its_volume(lab, name, mount):
     lab.create(name, "--pin-volumes", "--update-order", "start-first", "--mount", mount, "db:1", *APPENDS)
 
     lab.swarmlet("service", "restart", name)
-    lab.swarmlet("service", "scale", f"{name}=0")
-    lab.until(lambda: not lab.tasks(name, running=False), "no task")
+    stop_without_history(lab, name)
     lab.swarmlet("system", "prune", "--force", "--volumes")
     lab.swarmlet("service", "scale", f"{name}=1")
 

@@ -92,7 +92,9 @@ def carry_out(
         updates = [
             (change.current, change.requested) for change in plan.services if change.current is not None
         ]
-        plan = replace(plan, warnings=[*plan.warnings, *rebuild_warnings(client, updates)])
+        # Not under "Needs attention": most deployments follow no rebuild, and nothing could silence it.
+        for note in rebuild_warnings(client, updates):
+            click.echo(note, err=True)
     if given.get("dry_run"):
         show_preview(result_of(preview_plan(cluster, plan, state)), given)
         return
