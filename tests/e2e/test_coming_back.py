@@ -121,17 +121,16 @@ def test_a_swarm_that_was_off_for_400_days_serves_again(hosts, names):
 def test_a_worker_that_was_promoted_while_it_was_off_gets_the_unlock_key(hosts, older, tmp_path):
     sources.extract("828cfa1c", tmp_path / "released", "swarmlet")
     builds = {older: tmp_path / "released"}
-    first = hosts.form(["manager1"], build=builds.get("manager1"))
-    hosts.boot("worker1", build=builds.get("worker1"))
-    hosts.join("worker1", "manager1")
-    hosts.until_well(["manager1", "worker1"])
-    hosts.power_off("manager1", "worker1")
-    hosts.set_clock(400 * DAY, "manager1", "worker1")
-    hosts.boot("manager1", build=builds.get("manager1"))
-    hosts.until_well(["manager1"])
+    # A swarm of the present feature level would refuse to promote an older node.
+    first = hosts.form(["manager1", "worker1"], build=builds[older] if older else None)
+    hosts.power_off("worker1")
     first.swarmlet("swarm", "update", "--autolock=true")
     first.swarmlet("node", "update", "--role", "manager", "worker1")
     key = first.swarmlet("swarm", "unlock-key", "-q")
+    hosts.power_off("manager1")
+    hosts.set_clock(400 * DAY, "manager1", "worker1")
+    hosts.boot("manager1", build=builds.get("manager1"))
+    first.swarmlet("swarm", "unlock", stdin=key)
 
     hosts.boot("worker1", build=builds.get("worker1"))
 
