@@ -65,6 +65,7 @@ class Absences:
         return [key for service in view.services for key in _keys_of(service)]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to store a service's absence; for a "needs" key, queues the service's dependencies."""
         plan = ReconcilePlan()
         match key:
             case ("needs", str(service_id)) if (service := view.services.get(service_id)) is not None:
@@ -82,9 +83,11 @@ class Absences:
         return plan
 
     def _count(self, view: Tables, service: pb.Service, now: datetime) -> pb.ServiceAbsence:
-        """Adds the time since the last look, and returns what is to be stored."""
-        own, stored = service.dependencies, service.absence
-        is_needed = view.services.count("needs", (own.stack, own.key)) and not runs_once(service)
+        """Adds the time since the last poll to the service's absence, and returns the value to store."""
+        dependencies, stored = service.dependencies, service.absence
+        is_needed = view.services.count("needs", (dependencies.stack, dependencies.key)) and not runs_once(
+            service
+        )
         is_absent = is_needed and is_missing(view, service, self._has_reported)
         if not (is_absent or service.id in self._counts or service.HasField("absence")):
             return pb.ServiceAbsence()
@@ -104,11 +107,13 @@ class Absences:
 
 
 def _keys_of(service: pb.Service) -> list[Key]:
+    """Returns the controller's keys for a service of a stack; none for other services."""
     is_of_stack = STACK_LABEL in service.spec.labels or service.HasField("dependencies")
     return [service.id, ("needs", service.id)] if is_of_stack else []
 
 
 def _stored(seconds: float) -> int:
+    """Rounds the seconds down to a multiple of STORED_SECONDS, and caps them at WAIT_SECONDS_MAX."""
     return min(int(seconds) // STORED_SECONDS * STORED_SECONDS, WAIT_SECONDS_MAX)
 
 
@@ -117,16 +122,17 @@ def _from_history(view: Tables, service_id: str) -> pb.Dependencies | None:
 
     Those of all revisions count, since an older `up --no-deps` has recorded none.
     """
-    recorded = (dependencies_of(each.deployment) for each in view.history.revisions_of(service_id))
-    known = [each for each in recorded if each is not None]
+    recorded = (dependencies_of(revision.deployment) for revision in view.history.revisions_of(service_id))
+    known = [dependencies for dependencies in recorded if dependencies is not None]
     if not known:
         return None
-    known[-1].needs[:] = sorted({need for each in known for need in each.needs})
+    known[-1].needs[:] = sorted({need for dependencies in known for need in dependencies.needs})
     return known[-1]
 
 
 @edit
 def _store_dependencies(tx: Transaction, service_id: str, dependencies: pb.Dependencies) -> None:
+    """Stores the dependencies in the service, unless the service has some already."""
     service = tx.get(pb.Service, service_id)
     if service is not None and not service.HasField("dependencies"):
         with tx.edit(service) as changed:

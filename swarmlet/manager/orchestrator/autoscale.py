@@ -46,6 +46,7 @@ class Autoscaler:
         return [service.id for service in view.services.find("autoscaled", True)]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to scale one service by its CPU use, or to store why the service cannot grow."""
         service = view.services.get(str(key))
         if service is None or not _is_autoscaled(service):
             self._right.pop(str(key), None)
@@ -82,21 +83,21 @@ class Autoscaler:
         replicas = service.spec.mode.replicated.replicas
         bounds = service.spec.mode.replicated.autoscale
         window = timedelta(microseconds=bounds.window_ns // 1_000) or WINDOW
-        right = replicas_for(replicas, bounds.cpu_percent / 100, shares)
+        needed = replicas_for(replicas, bounds.cpu_percent / 100, shares)
         # A new leader does not know what was right before: it assumes the present number.
-        before = self._right.get(service.id, [(now, replicas)])
-        known = [*(each for each in before if now - window < each[0]), (now, right)]
-        self._right[service.id] = known
-        return right if right >= replicas else min(replicas, max(count for _, count in known))
+        earlier_samples = self._right.get(service.id, [(now, replicas)])
+        samples = [*(sample for sample in earlier_samples if now - window < sample[0]), (now, needed)]
+        self._right[service.id] = samples
+        return needed if needed >= replicas else min(replicas, max(count for _, count in samples))
 
     def _shares(self, view: Tables, service: pb.Service, now: datetime) -> list[float]:
-        """The share of its own CPUs that each measured task has used."""
+        """Returns each measured task's CPU use, as a share of its reservation, limit or else one CPU."""
         resources = service.spec.task_template.resources
-        own = resources.reservations.nano_cpus or resources.limits.nano_cpus or ONE_CPU
+        allotted = resources.reservations.nano_cpus or resources.limits.nano_cpus or ONE_CPU
         interval = interval_of(service.spec.mode.replicated.autoscale)
         running = filter(is_running, view.tasks.find("service", service.id))
         used = (self._usage.nano_cpus(task, now, interval) for task in running)
-        return [nano_cpus / own for nano_cpus in used if nano_cpus is not None]
+        return [nano_cpus / allotted for nano_cpus in used if nano_cpus is not None]
 
 
 def replicas_for(replicas: int, target: float, shares: Sequence[float]) -> int:
@@ -123,6 +124,7 @@ def _is_autoscaled(service: pb.Service) -> bool:
 
 
 def _reason(before: int, after: int, bounds: pb.Autoscale, shares: Sequence[float]) -> str:
+    """Returns the status message that explains a change in the number of replicas."""
     scaled = f"scaled from {before} to {after} replicas"
     if not bounds.min <= before <= bounds.max or not shares:
         return f"{scaled}: the allowed range is {bounds.min} to {bounds.max}"
@@ -132,6 +134,7 @@ def _reason(before: int, after: int, bounds: pb.Autoscale, shares: Sequence[floa
 
 @edit
 def _scale(tx: Transaction, planned: pb.Service, replicas: int, reason: str, now: datetime) -> None:
+    """Stores the number of replicas and the reason, unless the mode has changed since the plan."""
     service = tx.get(pb.Service, planned.id)
     if service is None or service.spec.mode != planned.spec.mode:
         return

@@ -75,12 +75,12 @@ class Budget:
         It could take the room that a missing replica needs, and then each would wait for the other.
         """
         is_room_short = self.is_set and any(
-            each.needs_room for each in self.missing_besides([slot_key(task)])
+            missing.needs_room for missing in self.missing_besides([slot_key(task)])
         )
         return not is_room_short or self.allows(task)
 
     def report(self, plan: ReconcilePlan) -> None:
-        """Stores in the service what it waits for. Call it after all of its slots were planned."""
+        """Plans to store why a stop waits for the budget. Call this after all slots were planned."""
         if self._is_asked:
             # Also if the stop was allowed: `spend` may still refuse it.
             plan.requeue_at(self._now + POLL_INTERVAL)
@@ -96,8 +96,8 @@ class Budget:
         """The services that share the budget, among them this one."""
         group = budget_group(self._service.spec)
         sharing = self._view.services.find("budget_group", group) if group else ()
-        others = (each for each in sharing if each.id != self._service.id)
-        return sorted((self._service, *others), key=lambda each: each.spec.name)
+        others = (service for service in sharing if service.id != self._service.id)
+        return sorted((self._service, *others), key=lambda service: service.spec.name)
 
     def describe_limit(self) -> str:
         """Returns a text like "at most 1 replica of group etcd may be missing"."""
@@ -110,6 +110,7 @@ class Budget:
         return f"swarmlet service update --detach --max-unavailable {limit} {self._service.spec.name}"
 
     def _why_wait(self, task: pb.Task) -> pb.BudgetWait | None:
+        """Returns why the budget forbids stopping the task now; None if the task may stop."""
         if not self.is_set or not is_running(task) or _is_lost(self._view, task):
             return None
         if awaits_ports(task):
@@ -118,25 +119,28 @@ class Budget:
         others = self.missing_besides([slot_key(task)])
         if len(others) < self.limit:
             return self._why_unsure(task)
-        successors = [each for each in self._view.tasks.find("slot", slot_key(task)) if each.id != task.id]
-        own = self._why_missing("its successor", successors, _monitor_ns(self._service))
-        if own is None:
+        successors = [other for other in self._view.tasks.find("slot", slot_key(task)) if other.id != task.id]
+        missing_successor = self._why_missing("its successor", successors, _monitor_ns(self._service))
+        if missing_successor is None:
             return None
-        if own.is_running:
-            awaited = [own]
+        if missing_successor.is_running:
+            awaited = [missing_successor]
         elif self.limit:
-            awaited = sorted(others, key=lambda each: each.is_stalled)[: len(others) - self.limit + 1]
+            awaited = sorted(others, key=lambda missing: missing.is_stalled)[: len(others) - self.limit + 1]
         else:
             awaited = []
         return pb.BudgetWait(
             reason=f"{task.name} keeps running{until(awaited)}, as {self.describe_limit()}",
             remedy=self.remedy(len(others) + 1),
-            is_stalled=not awaited or any(each.is_stalled for each in awaited),
+            is_stalled=not awaited or any(missing.is_stalled for missing in awaited),
         )
 
     def _why_unsure(self, task: pb.Task) -> pb.BudgetWait | None:
-        """Holds a stop back until a node that was lost before the update or the drain began would be Down."""
-        replicas = sum(each.spec.mode.replicated.replicas for each in self.members)
+        """Returns a wait while the loss of another replica's node may be undetected; else None.
+
+        Holds a stop back until a node that was lost before the update or the drain began would be Down.
+        """
+        replicas = sum(member.spec.mode.replicated.replicas for member in self.members)
         if replicas <= self.limit:
             return None
         period_seconds = heartbeat_period_seconds(self._view.cluster(), len(self._view.nodes))
@@ -155,6 +159,7 @@ class Budget:
 
     @cached_property
     def _missing(self) -> list[tuple[SlotKey | None, Missing]]:
+        """The missing replicas of all members, each with its slot's key, or None for an unfilled slot."""
         found: list[tuple[SlotKey | None, Missing]] = []
         for service in self.members:
             name, monitor_ns = service.spec.name, _monitor_ns(service)
@@ -170,7 +175,7 @@ class Budget:
         return found
 
     def _why_missing(self, name: str, tasks: Sequence[pb.Task], monitor_ns: int) -> Missing | None:
-        """Returns None if one of a slot's tasks counts."""
+        """Returns why a slot's replica is missing; None if a task has been ready for the monitor time."""
         monitor = nanoseconds(monitor_ns)
         running = [task for task in tasks if is_running(task) and self._is_confirmed(task)]
         ready = list(filter(is_ready, running))
@@ -196,10 +201,10 @@ class Budget:
 
 
 def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
-    """Whether this transaction may stop the task. If so, no other can rely on the same count.
+    """Takes one stop from the task's disruption budget. Returns whether the task may be stopped.
 
-    The transaction writes all services that share the budget. Of two that have counted the same replicas,
-    even on two leaders, the store therefore refuses the second, which then counts again.
+    The transaction writes all services that share the budget. Of two transactions that have counted the same
+    replicas, even on two leaders, the store therefore refuses the second, which then counts again.
     """
     service = tx.get(pb.Service, task.service_id)
     if service is None or not service.spec.HasField("disruption_budget"):
@@ -209,7 +214,7 @@ def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
     budget = Budget(tx.view, service, now)
     # The count is of the state before this transaction, so it is good for one stop.
     is_spent = any(
-        tx.get(pb.Service, each.id) is not tx.view.services.get(each.id) for each in budget.members
+        tx.get(pb.Service, member.id) is not tx.view.services.get(member.id) for member in budget.members
     )
     if is_spent or not budget.allows(task):
         return False
@@ -220,24 +225,27 @@ def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
 
 def until(awaited: Iterable[Missing]) -> str:
     """Returns a text like " until etcd.1 is back"; empty if nothing is awaited."""
-    texts = list(dict.fromkeys(each.awaited for each in awaited))
+    texts = list(dict.fromkeys(missing.awaited for missing in awaited))
     if len(texts) > _NAMES_MAX:
         texts[_NAMES_MAX - 1 :] = [f"{len(texts) - _NAMES_MAX + 1} more are back"]
     return f" until {' and '.join(texts)}" if texts else ""
 
 
 def _monitor_ns(service: pb.Service) -> int:
-    """How long a task of the service has to run.
+    """Returns how long a task of the service has to be ready before it counts as available.
 
     A rollback does not shorten that, or a task of the failed release could count until its next crash.
     """
     configs = [service.spec.update_config]
     if service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:
         configs += [service.spec.rollback_config, service.previous_spec.update_config]
-    return max(each.monitor_ns if each.HasField("monitor_ns") else UPDATE_MONITOR_NS for each in configs)
+    return max(
+        config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS for config in configs
+    )
 
 
 def _is_lost(view: Tables, task: pb.Task) -> bool:
+    """Whether the task's node is down or removed."""
     node = view.nodes.get(task.node_id)
     return node is None or node.status.state == pb.NODE_STATE_DOWN
 

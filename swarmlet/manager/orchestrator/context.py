@@ -79,8 +79,9 @@ class PlanContext:
         return self._nodes[node_id]
 
     def node_fit(self, task: pb.Task) -> NodeFit:
-        own = task.spec.placement.constraints
-        if own and (own == self._constraints or self.revision.is_outdated(task)):
+        """Returns whether the task can stay on its node, has to leave the node, or has lost it."""
+        task_constraints = task.spec.placement.constraints
+        if task_constraints and (task_constraints == self._constraints or self.revision.is_outdated(task)):
             return node_fit_of(task, self.node)
         # Else the node meets what the service requires now; the task's own constraints no longer matter.
         return node_fit_for(task.node_id, self._endpoint, self.node)
@@ -90,6 +91,7 @@ class PlanContext:
         return not is_terminal(task.status.state) and self.node_fit(task) is NodeFit.FITS
 
     def serves_while_leaving(self, task: pb.Task) -> bool:
+        """Whether the task runs, past its wait for ports, on a node that the task has to leave."""
         return (
             task.status.state == pb.TASK_STATE_RUNNING
             and not awaits_ports(task)
@@ -97,7 +99,7 @@ class PlanContext:
         )
 
     def is_up(self, task: pb.Task) -> bool:
-        """Whether the task serves where it is, or will once its health check says so."""
+        """Whether the task is starting or running, on a node where the task can stay."""
         return task.status.state >= pb.TASK_STATE_STARTING and self.is_healthy(task)
 
     def is_good(self, task: pb.Task) -> bool:
@@ -181,29 +183,32 @@ class PlanContext:
     @cached_property
     def awaited_service(self) -> str:
         """The name of a missing dependency that keeps tasks from starting; empty if there is none."""
-        return next((each.spec.name for each in self.missing_services if not is_overdue(self.view, each)), "")
+        return next(
+            (service.spec.name for service in self.missing_services if not is_overdue(self.view, service)), ""
+        )
 
 
-def sort_slot(s: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
+def sort_slot(context: PlanContext, tasks: Sequence[pb.Task]) -> SlotTasks:
     """Sorts the tasks of one slot, at least one, into current and outdated ones.
 
     The best of each kind comes first.
     """
-    slot = SlotTasks(list(map(s.clock.task, tasks)), s.revision.is_outdated)
+    slot = SlotTasks(list(map(context.clock.task, tasks)), context.revision.is_outdated)
     for kind in (slot.current, slot.outdated):
         if len(kind) > 1:
-            kind.sort(key=lambda t: _rank(s, t), reverse=True)
+            kind.sort(key=lambda task: _rank(context, task), reverse=True)
     return slot
 
 
 def _rank(
-    s: PlanContext, task: pb.Task
+    context: PlanContext, task: pb.Task
 ) -> tuple[bool, bool, bool, bool, tuple[int, int, int, int, int, str]]:
+    """Returns a sort key by which the task that is most worth keeping in its slot is highest."""
     is_running = task.status.state == pb.TASK_STATE_RUNNING and not awaits_ports(task)
     return (
-        s.is_healthy(task),
+        context.is_healthy(task),
         is_running,
-        is_running and is_over(time_of(ready_since(task)) + SETTLE, SETTLE, s.now),
+        is_running and is_over(time_of(ready_since(task)) + SETTLE, SETTLE, context.now),
         task.desired_state != pb.TASK_STATE_READY,
         age_order(task),
     )

@@ -23,20 +23,22 @@ STEP_BACK_MAX = timedelta(days=1)
 """After a longer step back, a schedule follows the new date at once."""
 
 
-def plan_schedule(s: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: ReconcilePlan) -> None:
-    """Adds to `plan` the beginning of a run that is due, or when to look again."""
-    status = s.service.job_status
+def plan_schedule(
+    context: PlanContext, schedule: pb.Schedule, *, is_running: bool, plan: ReconcilePlan
+) -> None:
+    """Plans to start or skip a job's run that is due; otherwise schedules the next run."""
+    status = context.service.job_status
     if not status.HasField("next_run"):
-        plan.edits.append(_set_next_run(s, next_run(schedule, s.now)))
+        plan.edits.append(_set_next_run(context, next_run(schedule, context.now)))
         return
     due = time_of(status.next_run)
-    latest = _latest_due(schedule, time_of(status.last_execution), s.now)
+    latest = _latest_due(schedule, time_of(status.last_execution), context.now)
     if due > latest:
-        plan.edits.append(_set_next_run(s, latest))
-    elif due > s.now:
+        plan.edits.append(_set_next_run(context, latest))
+    elif due > context.now:
         plan.requeue_at(due)
     else:
-        plan.edits.append(_begin_or_skip(s, schedule, due, is_running=is_running))
+        plan.edits.append(_begin_or_skip(context, schedule, due, is_running=is_running))
 
 
 def _latest_due(schedule: pb.Schedule, last_run: datetime, now: datetime) -> datetime:
@@ -54,39 +56,40 @@ def _latest_due(schedule: pb.Schedule, last_run: datetime, now: datetime) -> dat
 
 @edit
 def _begin_or_skip(
-    tx: Transaction, s: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool
+    tx: Transaction, context: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool
 ) -> None:
-    service = unchanged_service(tx, s.service)
+    """Starts the due run or records why it is skipped, and stores the time of the next run."""
+    service = unchanged_service(tx, context.service)
     if service is None:
         return
-    reason = _reason_to_skip(s, schedule, due, is_running=is_running)
+    reason = _reason_to_skip(context, schedule, due, is_running=is_running)
     with tx.edit(service) as changed:
         status = changed.job_status
         if reason:
             note_skipped(status, due, reason)
         else:
-            is_beside = is_running and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
-            begin_run(status, s.now, beside=is_beside)
-        status.next_run.FromDatetime(next_run(schedule, s.now))
+            is_concurrent = is_running and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW
+            begin_run(status, context.now, beside=is_concurrent)
+        status.next_run.FromDatetime(next_run(schedule, context.now))
 
 
-def _reason_to_skip(s: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
+def _reason_to_skip(context: PlanContext, schedule: pb.Schedule, due: datetime, *, is_running: bool) -> str:
     """Returns why the run that is due is skipped; empty if it may begin."""
-    if are_paused(s.view):
+    if are_paused(context.view):
         return "schedules are paused"
-    newest = next_run(schedule, max(due - timedelta(seconds=1), s.now - LATE_MAX))
-    if newest > s.now and schedule.missed == pb.SCHEDULE_MISSED_SKIP:
+    newest = next_run(schedule, max(due - timedelta(seconds=1), context.now - LATE_MAX))
+    if newest > context.now and schedule.missed == pb.SCHEDULE_MISSED_SKIP:
         return "no manager led at that time"
     if is_running and schedule.concurrency == pb.SCHEDULE_CONCURRENCY_FORBID:
         return "the previous run had not ended"
-    if is_running and len(s.service.job_status.earlier_iterations) >= RUNS_AT_ONCE_MAX - 1:
+    if is_running and len(context.service.job_status.earlier_iterations) >= RUNS_AT_ONCE_MAX - 1:
         return f"{RUNS_AT_ONCE_MAX} earlier runs had not ended"
     return ""
 
 
 @edit
-def _set_next_run(tx: Transaction, s: PlanContext, at: datetime) -> None:
-    service = unchanged_service(tx, s.service)
+def _set_next_run(tx: Transaction, context: PlanContext, at: datetime) -> None:
+    service = unchanged_service(tx, context.service)
     if service is not None:
         with tx.edit(service) as changed:
             changed.job_status.next_run.FromDatetime(at)

@@ -26,6 +26,7 @@ HasReported = Callable[[str], bool]
 
 
 def assume_reported(_node_id: str) -> bool:
+    """The default `HasReported`: treats the stored task states of every node as up to date."""
     return True
 
 
@@ -36,25 +37,26 @@ def missing_services(view: Tables, service: pb.Service, has_reported: HasReporte
     return [
         other
         for other in missing
-        if all(each.id != service.id for each in _reachable(view, other, lambda _: True))
+        if all(dependency.id != service.id for dependency in _reachable(view, other, lambda _: True))
     ]
 
 
 def servers_needed_by(view: Tables, service: pb.Service) -> list[pb.Service]:
-    """Returns the services that must be healthy.
+    """Returns the long-running dependencies that must be healthy before the service's tasks start.
 
-    One that runs once is not run again after a boot, so its own dependencies take its place: an application
-    often depends on its database only through a migration.
+    A service that runs once is not run again after a boot, so its own dependencies take its place: an
+    application often depends on its database only through a migration.
     """
     return [other for other in _reachable(view, service, runs_once) if not runs_once(other)]
 
 
 def runs_once(service: pb.Service) -> bool:
+    """Whether the service is a job, or is otherwise expected to run to completion."""
     return service.dependencies.must_complete or is_job(service.spec.mode)
 
 
 def is_missing(view: Tables, service: pb.Service, has_reported: HasReported) -> bool:
-    """Whether no task of the service serves, although one is to."""
+    """Whether the service should have a running, healthy task, but has none."""
     if not is_global(service.spec.mode) and not service.spec.mode.replicated.replicas:
         return False
     slots: dict[Key, list[pb.Task]] = {}
@@ -73,10 +75,10 @@ def has_node(view: Tables, service: pb.Service) -> bool:
 
 
 def is_overdue(view: Tables, service: pb.Service) -> bool:
-    """Whether a missing service has had its time.
+    """Whether a service has been missing for so long that its dependents start without it.
 
-    Servers are switched off and on one after the other. So the time in which its own was away does not count
-    against a service that can start again now.
+    Servers are switched off and on one after the other. So the time in which the service's node was down
+    does not count against a service that can start again now.
     """
     absence = service.absence
     return (absence.seconds_with_node if has_node(view, service) else absence.seconds) >= WAIT_SECONDS_MAX
@@ -89,17 +91,17 @@ def _fit(view: Tables, task: pb.Task) -> NodeFit:
 def _reachable(
     view: Tables, start: pb.Service, through: Callable[[pb.Service], bool]
 ) -> Iterator[pb.Service]:
-    """Yields the dependencies of `start`, and those of each for which `through` holds, once each."""
+    """Yields each dependency of `start` once, recursing into the services that `through` accepts."""
     seen: set[str] = set()
-    left = [start]
-    for service in left:
+    queue = [start]
+    for service in queue:
         for key in service.dependencies.needs:
             for other in view.services.find("key", (service.dependencies.stack, key)):
                 if other.id not in seen:
                     seen.add(other.id)
                     yield other
                     if through(other):
-                        left.append(other)
+                        queue.append(other)
 
 
 @edit

@@ -44,7 +44,7 @@ def has_passed(context: PlanContext, slot: SlotUpdate, plan: ReconcilePlan) -> b
 
 
 def has_stayed_up(context: PlanContext, task: pb.Task, duration: timedelta, plan: ReconcilePlan) -> bool:
-    """Whether the task was ready for the duration, or has done its work. Requeues if it yet may."""
+    """Whether the task was ready for the duration, or has completed. Requeues if it is too early."""
     if is_done(task):
         return True
     since = reached_running_at(task)

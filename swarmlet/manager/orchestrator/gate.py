@@ -35,16 +35,22 @@ def is_due(service: pb.Service) -> bool:
     return is_unseen(service) or (is_held_back(service) and service.update_status.state not in UNFINISHED)
 
 
-def replicas_due(s: PlanContext) -> int:
-    """How many slots a replicated service may fill now: those that an update adds wait for its steps."""
-    service = s.service
+def replicas_due(context: PlanContext) -> int:
+    """Returns how many slots the service may fill now. Slots added by an update wait for `pre_start`."""
+    service = context.service
     # Scaling during the update changes the previous spec too, so it does not wait.
-    replicas, before = (spec.mode.replicated.replicas for spec in (service.spec, service.previous_spec))
-    if not s.is_held_back or s.is_paused:
+    replicas, previous_replicas = (
+        spec.mode.replicated.replicas for spec in (service.spec, service.previous_spec)
+    )
+    if not context.is_held_back or context.is_paused:
         return replicas
     # Without tasks there is nothing for canaries to hold back: the revision is about to be released.
-    is_empty = not before and not service.gate.HasField("held_at")
-    return min(replicas, before) if is_empty or service.gate.stage == pb.ROLLOUT_STAGE_PRE_START else replicas
+    is_empty = not previous_replicas and not service.gate.HasField("held_at")
+    return (
+        min(replicas, previous_replicas)
+        if is_empty or service.gate.stage == pb.ROLLOUT_STAGE_PRE_START
+        else replicas
+    )
 
 
 @edit
@@ -92,7 +98,10 @@ def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> p
 
 
 def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
-    """What ran before: the revision that a rollback returns to, unless the tasks have another."""
+    """Returns a model task of the revision from before the rollout; None if there is none.
+
+    That is the revision that a rollback returns to, unless the tasks have another.
+    """
     previous = service.previous_spec
     tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
     if not tasks:
@@ -103,11 +112,11 @@ def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
     revision = Revision(service, view.nodes.get)
     best = max(
         tasks,
-        key=lambda t: (
-            revision.is_outdated(t),
-            t.spec.container_spec == previous.task_template.container_spec,
-            is_running(t),
-            -t.spec_version.index,
+        key=lambda task: (
+            revision.is_outdated(task),
+            task.spec.container_spec == previous.task_template.container_spec,
+            is_running(task),
+            -task.spec_version.index,
         ),
     )
     return pb.Task(
@@ -130,19 +139,23 @@ def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Serv
 
 
 @edit
-def hold_at_canaries(tx: Transaction, s: PlanContext, canaries: int, slots: int, since: datetime) -> None:
-    """Holds the rollout, and says what happens next."""
-    if (service := unchanged_service(tx, s.service)) is None:
+def hold_at_canaries(
+    tx: Transaction, context: PlanContext, canaries: int, slots: int, since: datetime
+) -> None:
+    """Marks the update as held at its canaries, with a status message that says how to continue."""
+    if (service := unchanged_service(tx, context.service)) is None:
         return
-    held = after_event(tx.view, service, updates.Held(canary_hold_message(s, canaries, slots, since)), s.now)
-    if since != time_of(s.service.gate.held_at):
+    held = after_event(
+        tx.view, service, updates.Held(canary_hold_message(context, canaries, slots, since)), context.now
+    )
+    if since != time_of(context.service.gate.held_at):
         held.gate.held_at.FromDatetime(since)
     held.gate.keeps_canaries = False
     tx.update(held)
 
 
-def canary_hold_message(s: PlanContext, canaries: int, slots: int, since: datetime) -> str:
-    name, wait = s.service.spec.name, s.canary_wait
+def canary_hold_message(context: PlanContext, canaries: int, slots: int, since: datetime) -> str:
+    name, wait = context.service.spec.name, context.canary_wait
     ending = f". It goes on by itself at {since + wait:%Y-%m-%d %H:%M:%S} UTC" if wait else ""
     return (
         f"the update is held with {canaries} of {slots} tasks on the new revision: go on with "

@@ -47,14 +47,16 @@ class _Run:
     """Those that have not completed."""
 
     def is_open(self, key: SlotKey) -> bool:
+        """Whether the slot may get a task in this run: the slot is not done, active or abandoned."""
         return key not in self.done and key not in self.at_work and key not in self.given_up
 
 
-def _plan_job(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
-    runs = {iteration: _Run(iteration) for iteration in runs_of(s.service.job_status)}
+def _plan_job(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
+    """Plans a job: stops the tasks of superseded runs, fills open slots, and follows the schedule."""
+    runs = {iteration: _Run(iteration) for iteration in runs_of(context.service.job_status)}
     past: list[pb.Task] = []
     stopping: set[SlotKey] = set()
-    for task in s.view.tasks.find("service", s.service.id):
+    for task in context.view.tasks.find("service", context.service.id):
         yield
         run = runs.get(task.job_iteration.index)
         if run is not None and has_completed(task):
@@ -64,109 +66,117 @@ def _plan_job(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
             past.append(task)
         else:
             run.tasks.setdefault(slot_key(task), []).append(task)
-        if not is_desired_up(task) and is_occupying(task) and s.node_fit(task) is not NodeFit.LOST:
+        if not is_desired_up(task) and is_occupying(task) and context.node_fit(task) is not NodeFit.LOST:
             stopping.add(slot_key(task))
     if superseded := [task for task in past if is_desired_up(task)]:
         # Their successors are planned once these stops are stored, and wait for their end.
-        plan.edits.extend(stop(task.id, s.now) for task in superseded)
+        plan.edits.extend(stop(task.id, context.now) for task in superseded)
         return
-    _forget_slots(s, past, plan)
+    _forget_slots(context, past, plan)
 
     for run in runs.values():
         for key, tasks in run.tasks.items():
-            _plan_slot(s, run, key, tasks, plan)
+            _plan_slot(context, run, key, tasks, plan)
             yield
     unfinished = set()
     for run in runs.values():
-        if (yield from _fill_slots(s, run, list(runs.values()), stopping, plan)):
+        if (yield from _fill_slots(context, run, list(runs.values()), stopping, plan)):
             unfinished.add(run.iteration)
-    ended = set(s.service.job_status.earlier_iterations) - unfinished
-    schedule = schedule_of(s.service.spec.mode)
+    ended = set(context.service.job_status.earlier_iterations) - unfinished
+    schedule = schedule_of(context.service.spec.mode)
     if ended:
-        plan.edits.append(_forget_runs(s, ended))
+        plan.edits.append(_forget_runs(context, ended))
     elif schedule is not None:
-        plan_schedule(s, schedule, is_running=bool(unfinished), plan=plan)
+        plan_schedule(context, schedule, is_running=bool(unfinished), plan=plan)
 
 
-def _plan_slot(s: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], plan: ReconcilePlan) -> None:
+def _plan_slot(
+    context: PlanContext, run: _Run, key: SlotKey, tasks: list[pb.Task], plan: ReconcilePlan
+) -> None:
+    """Plans one slot of a job's run, and records in `run` whether the slot is active or abandoned."""
     if key in run.done:
         # These were created while the node of the task that has completed was lost.
-        plan.edits.extend(stop(task.id, s.now) for task in tasks if is_desired_up(task))
+        plan.edits.extend(stop(task.id, context.now) for task in tasks if is_desired_up(task))
         return
-    slot = sort_slot(s, tasks)
+    slot = sort_slot(context, tasks)
     desired = slot.current or slot.outdated
     if not desired:
         if is_given_up(slot.tasks):
             run.given_up.add(key)
         return
     task = desired[0]
-    is_out_of_sight = s.node_fit(task) is NodeFit.LOST and not is_terminal(task.status.state)
-    if is_out_of_sight and s.is_global and may_follow(task, slot.tasks):
+    is_unreachable = context.node_fit(task) is NodeFit.LOST and not is_terminal(task.status.state)
+    if is_unreachable and context.is_global and may_follow(task, slot.tasks):
         # No other node could take its place, and the next run need not wait for one that may never return.
         return
-    has_no_capacity = s.is_global and task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
+    has_no_capacity = (
+        context.is_global and task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
+    )
     # The next run need not wait for a node that cannot run this one.
     (run.given_up if has_no_capacity else run.at_work).add(key)
-    if is_out_of_sight and not may_follow(task, slot.tasks):
+    if is_unreachable and not may_follow(task, slot.tasks):
         # It may still complete, and must not be started again.
         return
     if not slot.current and task.status.state < pb.TASK_STATE_RUNNING:
         # A run continues through an update, which may however fix what keeps a task from starting.
-        plan.edits.append(replace(s, task))
+        plan.edits.append(replace(context, task))
         return
-    plan_slot(s, slot, plan)
+    plan_slot(context, slot, plan)
 
 
 def _fill_slots(
-    s: PlanContext, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: ReconcilePlan
+    context: PlanContext, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: ReconcilePlan
 ) -> Generator[None, None, bool]:
-    """Fills open slots of the run, as many as may be at work. Returns whether the run is still to end."""
+    """Fills the run's open slots, up to the concurrency limit. Returns whether the run is unfinished."""
     slots: Iterable[SlotKey]
-    if s.is_global:
-        slots, beside = _fit_nodes(s), [run]
+    if context.is_global:
+        slots, concurrent_runs = _fit_nodes(context), [run]
         left = capacity = sum(map(run.is_open, slots))
     else:
         # Runs at the same time have different slots.
-        slots, beside = ((s.service.id, number, "") for number in count(1)), runs
-        job = s.service.spec.mode.replicated_job
+        slots, concurrent_runs = ((context.service.id, number, "") for number in count(1)), runs
+        job = context.service.spec.mode.replicated_job
         left = job.total_completions - len(run.done) - len(run.at_work) - len(run.given_up)
         capacity = job.max_concurrent - len(run.at_work | stopping)
-    is_to_end = left > 0 or bool(run.at_work)
+    is_unfinished = left > 0 or bool(run.at_work)
     capacity = min(capacity, NEW_SLOTS_PER_PASS_MAX)
     for key in slots:
         if left <= 0 or capacity <= 0:
             break
-        if all(other.is_open(key) for other in beside):
+        if all(other.is_open(key) for other in concurrent_runs):
             left -= 1
             if key not in stopping:
                 capacity -= 1
-                plan.edits.append(fill(s, key[1], key[2], (), run=run.iteration))
+                plan.edits.append(fill(context, key[1], key[2], (), run=run.iteration))
         yield
-    return is_to_end
+    return is_unfinished
 
 
-def _fit_nodes(s: PlanContext) -> list[SlotKey]:
-    constraints = s.service.spec.task_template.placement.constraints
-    fit = (node for node in s.view.nodes if takes_tasks(node) and node_matches(constraints, node))
-    return [(s.service.id, 0, node.id) for node in fit]
+def _fit_nodes(context: PlanContext) -> list[SlotKey]:
+    """Returns a global job's slot keys: one for each node that takes tasks and meets the constraints."""
+    constraints = context.service.spec.task_template.placement.constraints
+    fit = (node for node in context.view.nodes if takes_tasks(node) and node_matches(constraints, node))
+    return [(context.service.id, 0, node.id) for node in fit]
 
 
-def _forget_slots(s: PlanContext, past: list[pb.Task], plan: ReconcilePlan) -> None:
+def _forget_slots(context: PlanContext, past: list[pb.Task], plan: ReconcilePlan) -> None:
     """Removes the history of slots that no run will have again, as after scaling down."""
-    if s.is_global:
-        remove_all(s, (t for t in past if s.view.nodes.get(t.node_id) is None), plan)
+    if context.is_global:
+        remove_all(context, (task for task in past if context.view.nodes.get(task.node_id) is None), plan)
         return
-    mode = s.service.spec.mode
+    mode = context.service.spec.mode
     schedule = schedule_of(mode)
     # Runs at the same time use more slots than one run has.
     if schedule is None or schedule.concurrency != pb.SCHEDULE_CONCURRENCY_ALLOW:
-        remove_all(s, (t for t in past if t.slot > mode.replicated_job.total_completions), plan)
+        remove_all(
+            context, (task for task in past if task.slot > mode.replicated_job.total_completions), plan
+        )
 
 
 @edit
-def _forget_runs(tx: Transaction, s: PlanContext, ended: set[int]) -> None:
-    """Takes runs that have ended off the list of those that go on beside the newest."""
-    service = unchanged_service(tx, s.service)
+def _forget_runs(tx: Transaction, context: PlanContext, ended: set[int]) -> None:
+    """Removes finished runs from the job's list of concurrent earlier runs."""
+    service = unchanged_service(tx, context.service)
     if service is not None:
         left = [run for run in service.job_status.earlier_iterations if run not in ended]
         with tx.edit(service) as changed:
@@ -174,10 +184,12 @@ def _forget_runs(tx: Transaction, s: PlanContext, ended: set[int]) -> None:
 
 
 def _plan_node(view: Tables, node_id: str, _context_of: ContextOf, plan: ReconcilePlan) -> None:
-    """Queues the jobs with a task on the node that has not ended, and all that run on every node."""
-    there = {t.service_id for t in view.tasks.find("node", node_id) if not is_terminal(t.status.state)}
+    """Queues all global jobs, and the jobs that have an unfinished task on the node."""
+    services_on_node = {
+        task.service_id for task in view.tasks.find("node", node_id) if not is_terminal(task.status.state)
+    }
     jobs = (service for service in view.services if is_job(service.spec.mode))
-    plan.others.extend(job.id for job in jobs if job.id in there or mode_of(job) == "global_job")
+    plan.others.extend(job.id for job in jobs if job.id in services_on_node or mode_of(job) == "global_job")
 
 
 JOBS = ServiceController(

@@ -42,12 +42,14 @@ class KnownPorts:
 
 
 def _task_inputs(task: pb.Task) -> object:
+    """Returns the task's fields whose change makes this controller plan the service again."""
     if not (is_running(task) and task.status.HasField("observed_ports")):
         return None
     return task.status.observed_ports, is_ready(task), task.status.not_ready.is_overdue
 
 
 def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
+    """Yields edits that update the service's known ports, or else its tasks' expected ports."""
     revision = Revision(service, view.nodes.get)
     current: list[pb.Task] = []
     outdated: list[pb.Task] = []
@@ -94,7 +96,7 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
 
 
 def _with_calls(known: pb.KnownPorts, old_tasks: Sequence[pb.Task]) -> pb.KnownPorts:
-    """Adds the ports that were first called after an update had begun."""
+    """Returns a copy of `known` with the ports that were first called on old tasks during an update."""
     called = set(known.called).union(*(task.status.observed_ports.called for task in old_tasks))
     updated = deepcopy(known)
     updated.called[:] = sorted(called.intersection(known.listening))

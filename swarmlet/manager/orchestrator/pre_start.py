@@ -32,84 +32,87 @@ from swarmlet.store.updates import after_event
 from swarmlet.util.quantities import format_duration
 
 
-def plan_pre_start(s: PlanContext, plan: ReconcilePlan) -> None:
+def plan_pre_start(context: PlanContext, plan: ReconcilePlan) -> None:
     """Plans the service's next `pre_start` step.
 
     Also stops the tasks of steps that are no longer wanted, as after a rollback.
     """
-    gate = s.service.gate
-    tasks = _step_tasks(s.view, s.service.id)
+    gate = context.service.gate
+    tasks = _step_tasks(context.view, context.service.id)
     plan.edits.extend(
-        stop(task.id, s.now)
+        stop(task.id, context.now)
         for task in tasks
         if task.id != gate.step_task_id and is_to_run(task.desired_state)
     )
-    if gate.stage != pb.ROLLOUT_STAGE_PRE_START or s.is_paused:
+    if gate.stage != pb.ROLLOUT_STAGE_PRE_START or context.is_paused:
         return
     if gate.step_task_id:
-        _watch(s, s.view.tasks.get(gate.step_task_id), plan)
-    elif (earlier := next((t for t in tasks if not is_terminal(t.status.state)), None)) is None:
-        plan.edits.append(_create(s))
-    elif _is_down_past_grace(s, earlier.node_id, plan):
-        plan.edits.append(_fail(s, f"an earlier run {_unknown(s, earlier)}"))
+        _watch(context, context.view.tasks.get(gate.step_task_id), plan)
+    elif (earlier := next((task for task in tasks if not is_terminal(task.status.state)), None)) is None:
+        plan.edits.append(_create(context))
+    elif _is_down_past_grace(context, earlier.node_id, plan):
+        plan.edits.append(_fail(context, f"an earlier run {_unknown(context, earlier)}"))
 
 
 def _step_tasks(view: Tables, service_id: str) -> list[pb.Task]:
     return [task for task in view.tasks.find("one_off", service_id) if task.one_off == pb.ONE_OFF_PRE_START]
 
 
-def _watch(s: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> None:
+def _watch(context: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> None:
+    """Checks the current step's task, and plans the step's success, retry, failure or timeout."""
     if task is None:
-        plan.edits.append(_fail(s, "its task is gone"))
+        plan.edits.append(_fail(context, "its task is gone"))
         return
-    task = s.clock.task(task)
-    status, limit_ns = task.status, s.service.spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS
+    task = context.clock.task(task)
+    status, limit_ns = task.status, context.service.spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS
     if task.HasField("running_since"):
         since, verb = task.running_since, "end"
     else:
         # A short limit is not meant for pulling the image.
         since, verb, limit_ns = task.created_at, "start", max(limit_ns, PRE_START_TIMEOUT_NS)
     if status.state == pb.TASK_STATE_COMPLETE:
-        plan.edits.append(_succeed(s))
+        plan.edits.append(_succeed(context))
     elif status.interrupted and cause_of(task):
-        plan.edits.append(_try_again(s))
+        plan.edits.append(_try_again(context))
     elif is_terminal(status.state):
         late = f"it did not {verb} within {format_duration(limit_ns)}"
         reason = (status.err or status.message) if is_to_run(task.desired_state) else late
-        where = f" (on {s.view.hostname(task.node_id)})" if cause_of(task) else ""
+        where = f" (on {context.view.hostname(task.node_id)})" if cause_of(task) else ""
         plan.edits.append(
-            _fail(s, reason + where, status.output, is_rejected=status.state == pb.TASK_STATE_REJECTED)
+            _fail(context, reason + where, status.output, is_rejected=status.state == pb.TASK_STATE_REJECTED)
         )
     elif status.state < pb.TASK_STATE_ASSIGNED and status.err:
-        if _has_passed(s, time_of(task.created_at), NO_NODE_MAX, plan):
-            plan.edits.append(_fail(s, status.err, has_no_node=True))
-    elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(s, task.node_id, plan):
-        plan.edits.append(_fail(s, f"it {_unknown(s, task)}"))
-    elif is_to_run(task.desired_state) and _has_passed(s, time_of(since), nanoseconds(limit_ns), plan):
+        if _has_passed(context, time_of(task.created_at), NO_NODE_MAX, plan):
+            plan.edits.append(_fail(context, status.err, has_no_node=True))
+    elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(context, task.node_id, plan):
+        plan.edits.append(_fail(context, f"it {_unknown(context, task)}"))
+    elif is_to_run(task.desired_state) and _has_passed(context, time_of(since), nanoseconds(limit_ns), plan):
         # It fails once it has stopped: the agent then reports its output.
-        plan.edits.append(stop(task.id, s.now))
+        plan.edits.append(stop(task.id, context.now))
 
 
-def _has_passed(s: PlanContext, since: datetime, duration: timedelta, plan: ReconcilePlan) -> bool:
-    if is_over(since + duration, duration, s.now):
+def _has_passed(context: PlanContext, since: datetime, duration: timedelta, plan: ReconcilePlan) -> bool:
+    """Whether `duration` has elapsed after `since`. If not, requeues the plan for that time."""
+    if is_over(since + duration, duration, context.now):
         return True
     plan.requeue_at(since + duration)
     return False
 
 
-def _is_down_past_grace(s: PlanContext, node_id: str, plan: ReconcilePlan) -> bool:
+def _is_down_past_grace(context: PlanContext, node_id: str, plan: ReconcilePlan) -> bool:
     """Whether the node has been Down for NO_NODE_MAX.
 
     A daemon that is back sooner reports how the task has ended. The task of a removed node is orphaned.
     """
-    node = s.view.nodes.get(node_id)
+    node = context.view.nodes.get(node_id)
     if node is None or node.status.state != pb.NODE_STATE_DOWN:
         return False
-    return _has_passed(s, s.clock.time_of(node, node.updated_at), NO_NODE_MAX, plan)
+    return _has_passed(context, context.clock.time_of(node, node.updated_at), NO_NODE_MAX, plan)
 
 
-def _unknown(s: PlanContext, task: pb.Task) -> str:
-    hostname = s.view.hostname(task.node_id)
+def _unknown(context: PlanContext, task: pb.Task) -> str:
+    """Returns the error text for a step that may still run on a node that is down, with the remedy."""
+    hostname = context.view.hostname(task.node_id)
     return (
         f"may still be running on {hostname}, which is down: "
         f"bring that node back, or remove it with `swarmlet node rm {hostname}`"
@@ -122,30 +125,36 @@ def _step_name(service: pb.Service) -> str:
 
 
 @edit
-def _create(tx: Transaction, s: PlanContext) -> None:
-    service = unchanged_service(tx, s.service)
-    if service is None or not all(is_terminal(t.status.state) for t in _step_tasks(tx.view, service.id)):
+def _create(tx: Transaction, context: PlanContext) -> None:
+    """Creates the current step's task. Fails the update if the task is refused or cannot be placed."""
+    service = unchanged_service(tx, context.service)
+    if service is None or not all(
+        is_terminal(earlier.status.state) for earlier in _step_tasks(tx.view, service.id)
+    ):
         return
     if refusal := spec_refusal(tx.view.cluster(), service.spec):
-        _fail(s, refusal)(tx)
+        _fail(context, refusal)(tx)
         return
     step = service.spec.pre_start.steps[service.gate.step]
-    task = one_off_task(tx.view, service, pb.ONE_OFF_PRE_START, tx.new_id(), s.now)
+    task = one_off_task(tx.view, service, pb.ONE_OFF_PRE_START, tx.new_id(), context.now)
     if step.image:
         _use_image(task.spec, step.image)
     override(task.spec.container_spec, step)
     try:
         place(tx.view, service, task)
     except FailedPrecondition as error:
-        _fail(s, error.message)(tx)
+        _fail(context, error.message)(tx)
         return
     tx.create(task)
-    changed = after_event(tx.view, service, updates.Progressed(f"{_step_name(service)} is running"), s.now)
+    changed = after_event(
+        tx.view, service, updates.Progressed(f"{_step_name(service)} is running"), context.now
+    )
     changed.gate.step_task_id = task.id
     tx.update(changed)
 
 
 def _use_image(spec: pb.TaskSpec, image: str) -> None:
+    """Sets the spec's image, and clears the user, command, platforms and another registry's login."""
     container = spec.container_spec
     is_same_registry = False
     with suppress(ValueError):
@@ -157,37 +166,39 @@ def _use_image(spec: pb.TaskSpec, image: str) -> None:
 
 
 @edit
-def _try_again(tx: Transaction, s: PlanContext) -> None:
-    if (service := unchanged_service(tx, s.service)) is not None:
+def _try_again(tx: Transaction, context: PlanContext) -> None:
+    """Clears the step's task from the gate, so that the next plan creates a new task."""
+    if (service := unchanged_service(tx, context.service)) is not None:
         with tx.edit(service) as changed:
             changed.gate.ClearField("step_task_id")
 
 
 @edit
-def _succeed(tx: Transaction, s: PlanContext) -> None:
-    if (service := unchanged_service(tx, s.service)) is None:
+def _succeed(tx: Transaction, context: PlanContext) -> None:
+    """Advances the gate to the next `pre_start` step, or to the next stage after the last step."""
+    if (service := unchanged_service(tx, context.service)) is None:
         return
-    stop(service.gate.step_task_id, s.now)(tx)
+    stop(service.gate.step_task_id, context.now)(tx)
     with tx.edit(service) as changed:
         changed.gate.step += 1
         changed.gate.ClearField("step_task_id")
         if changed.gate.step == len(service.spec.pre_start.steps):
-            progressed = after_event(tx.view, changed, updates.Progressed(), s.now)
-            changed.CopyFrom(after_pre_start(tx.view, progressed, s.now))
+            progressed = after_event(tx.view, changed, updates.Progressed(), context.now)
+            changed.CopyFrom(after_pre_start(tx.view, progressed, context.now))
 
 
 @edit
 def _fail(
     tx: Transaction,
-    s: PlanContext,
+    context: PlanContext,
     reason: str,
     output: str = "",
     *,
     has_no_node: bool = False,
     is_rejected: bool = False,
 ) -> None:
-    """Pauses the update, or rolls it back; it never continues."""
-    if (service := unchanged_service(tx, s.service)) is None:
+    """Pauses or rolls back the update for a failed step, even if the failure action is "continue"."""
+    if (service := unchanged_service(tx, context.service)) is None:
         return
     message = f"{service.spec.name}: {_step_name(service)} failed: {reason.strip().rstrip('.')}"
-    fail_update(s, updates.TaskFailed(message, output, has_no_node, is_rejected))(tx)
+    fail_update(context, updates.TaskFailed(message, output, has_no_node, is_rejected))(tx)

@@ -67,9 +67,14 @@ class Reaper:
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
         yield from view.tasks.index_keys("slot")
-        yield from (("node", i) for i in view.tasks.index_keys("node") if _is_lost(view.nodes.get(i)))
+        yield from (
+            ("node", node_id)
+            for node_id in view.tasks.index_keys("node")
+            if _is_lost(view.nodes.get(node_id))
+        )
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to delete the surplus tasks of a slot or service, or to orphan those of a lost node."""
         match key:
             case ("service", ""):
                 return ReconcilePlan(gradual=_plan_slots(view, view.tasks.index_keys("slot"), now))
@@ -81,6 +86,7 @@ class Reaper:
         return ReconcilePlan(_plan_slot(view, view.tasks.find("slot", key), now))
 
     def _plan_node(self, view: Tables, node_id: str, now: datetime) -> ReconcilePlan:
+        """Plans to orphan the tasks of a node that was removed, or has been down for ORPHANED_AFTER."""
         node = view.nodes.get(node_id)
         if node is None or not _is_lost(node):
             self._down_since.pop(node_id, None)
@@ -101,7 +107,7 @@ def _is_lost(node: object) -> bool:
 
 
 def _is_stopped(service: object) -> bool:
-    """Whether it is a service that is scaled to 0 replicas, or a job with 0 completions."""
+    """Whether the object is a service that is scaled to 0 replicas, or a job with 0 completions."""
     if not isinstance(service, pb.Service):
         return False
     mode = service.spec.mode
@@ -117,34 +123,40 @@ def _update_ended(old: object, new: pb.Service) -> bool:
 
 
 def _plan_slots(view: Tables, slots: Iterable[SlotKey], now: datetime) -> Iterator[Edit | None]:
+    """Yields the edits that delete the slots' surplus tasks, and None where planning may pause."""
     for slot in slots:
         yield from _plan_slot(view, view.tasks.find("slot", slot), now)
         yield None
 
 
 def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
+    """Returns the edits that delete one slot's removed tasks, and its history beyond the limit."""
     service = view.services.get(tasks[0].service_id) if tasks else None
     if tasks and needs_no_service(tasks[0].service_id):
-        return [_forget(t.id) for t in tasks if t.desired_state == pb.TASK_STATE_REMOVE and _is_over(t)]
+        return [
+            _forget(task.id)
+            for task in tasks
+            if task.desired_state == pb.TASK_STATE_REMOVE and _is_over(task)
+        ]
     if service is None:
-        removable = (t for t in tasks if _is_over(t) or t.desired_state < pb.TASK_STATE_REMOVE)
+        removable = (task for task in tasks if _is_over(task) or task.desired_state < pb.TASK_STATE_REMOVE)
         return [_remove(task.id, now) for task in removable]
     if len(tasks) == 1 and is_desired_up(tasks[0]):
         # A slot's first task: there is no history yet.
         return []
     runs = runs_of(service.job_status)
-    forgotten = [t for t in tasks if t.desired_state == pb.TASK_STATE_REMOVE and _is_over(t)]
+    forgotten = [task for task in tasks if task.desired_state == pb.TASK_STATE_REMOVE and _is_over(task)]
     if _is_stopped(service):
         readable = _readable_history(view, forgotten)
         forgotten = [task for task in forgotten if task.id not in readable]
     history = [
-        t
-        for t in tasks
-        if is_terminal(t.status.state)
-        and not is_desired_up(t)
-        and not t.may_return
-        and t.desired_state != pb.TASK_STATE_REMOVE
-        and not (has_completed(t) and t.job_iteration.index in runs)
+        task
+        for task in tasks
+        if is_terminal(task.status.state)
+        and not is_desired_up(task)
+        and not task.may_return
+        and task.desired_state != pb.TASK_STATE_REMOVE
+        and not (has_completed(task) and task.job_iteration.index in runs)
     ]
     kept = _history_kept(view, service, tasks)
     if 0 <= kept < len(history):
@@ -185,17 +197,18 @@ def _history_limit(view: Tables) -> int:
 
 
 def _history_kept(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> int:
-    """How many tasks of a slot stay after their end; negative: all."""
+    """Returns how many ended tasks the slot keeps as history; a negative number means all."""
     kept = _history_limit(view)
     if kept < 0:
         return -1
     is_settled = service.update_status.state not in UPDATING and any(
-        is_desired_up(t) and t.status.state == pb.TASK_STATE_RUNNING for t in tasks
+        is_desired_up(task) and task.status.state == pb.TASK_STATE_RUNNING for task in tasks
     )
     return kept if is_settled else max(kept, 1)
 
 
 def _is_over(task: pb.Task) -> bool:
+    """Whether the task has ended, or has not been assigned to a node."""
     return is_terminal(task.status.state) or task.status.state < pb.TASK_STATE_ASSIGNED
 
 
@@ -214,6 +227,7 @@ def _remove(tx: Transaction, task_id: str, now: datetime) -> None:
 
 @edit
 def _forget(tx: Transaction, task_id: str) -> None:
+    """Deletes the task from the store, unless the task is still desired or may still run."""
     task = tx.get(pb.Task, task_id)
     if task is not None and _is_over(task) and not is_desired_up(task):
         tx.delete(pb.Task, task_id)
@@ -221,7 +235,7 @@ def _forget(tx: Transaction, task_id: str) -> None:
 
 @edit
 def _orphan(tx: Transaction, task_id: str, now: datetime) -> None:
-    """Gives the task up, unless its node has come back."""
+    """Sets the task's state to ORPHANED, unless the task has ended or its node is back."""
     task = tx.get(pb.Task, task_id)
     if task is None or is_terminal(task.status.state):
         return

@@ -26,110 +26,132 @@ LEAVE_WAIT_MAX = timedelta(minutes=2)
 """How long a task that has to leave its node serves on until its successor is ready elsewhere."""
 
 
-def pair_of(s: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
-    """The task that the slot is to have, and the one that may serve until then. One must be wanted up."""
+def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
+    """Returns the task that the slot keeps, and the old task that may serve meanwhile, if any.
+
+    The slot must have at least one task that is desired up.
+    """
     if len(slot.current) == 1 and not slot.outdated:
         return slot.current[0], None
     for task in slot.current:
         moving = next((other for other in slot.current if task.moves_from == other.id), None)
         if moving is not None:
-            is_moved = s.is_healthy(task) and not s.is_updating
-            return (task, moving if s.is_up(moving) else None) if is_moved else (moving, None)
+            is_moved = context.is_healthy(task) and not context.is_updating
+            return (task, moving if context.is_up(moving) else None) if is_moved else (moving, None)
     new, *others = slot.current or slot.outdated
     replaced = slot.outdated if slot.current else []
-    serving = [t for t in replaced if s.is_up(t)]
-    if slot.current or not s.is_rolling or s.awaits_first_batch:
+    serving = [task for task in replaced if context.is_up(task)]
+    if slot.current or not context.is_rolling or context.awaits_first_batch:
         # Else the update is about to give the slot its new task: one is enough to serve until then.
-        serving += (t for t in (*others, *replaced) if s.serves_while_leaving(t))
+        serving += (task for task in (*others, *replaced) if context.serves_while_leaving(task))
     old = next(iter(serving), None)
-    if s.is_paused and slot.current and old is not None and s.is_up(old) and not _has_taken_over(s, new):
+    if (
+        context.is_paused
+        and slot.current
+        and old is not None
+        and context.is_up(old)
+        and not _has_taken_over(context, new)
+    ):
         # While the update is paused, its tasks do not replace one that serves.
         return old, None
     return new, old
 
 
-def _has_taken_over(s: PlanContext, task: pb.Task) -> bool:
-    serves = not is_starting(task) and not is_unhealthy(task) and s.is_healthy(task)
+def _has_taken_over(context: PlanContext, task: pb.Task) -> bool:
+    """Whether a new task has finished starting and is healthy, or has completed for good."""
+    serves = not is_starting(task) and not is_unhealthy(task) and context.is_healthy(task)
     return serves or restart.is_finally_complete(task)
 
 
-def keeps_old_task(s: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
-    """Whether the old task of a pair stays for now."""
+def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
+    """Whether the old task keeps running for now, while the new task replaces it.
+
+    May requeue the plan. Stopping the old task for a prepared one uses up one of `takeovers_left`.
+    """
     if restart.is_finally_complete(new):
         return False
-    is_leaving = s.node_fit(old) is NodeFit.LEAVING
-    if is_leaving and (new.takes_place_of or s.serves_while_leaving(new)):
+    is_leaving = context.node_fit(old) is NodeFit.LEAVING
+    if is_leaving and (new.takes_place_of or context.serves_while_leaving(new)):
         # If the old one has to stop first, it leaves a drained node at once. If both have to leave their
         # nodes, one is enough to serve until the next one runs.
         return False
-    if not s.is_healthy(new) or is_unhealthy(new):
-        return not is_leaving or _may_leave_later(s, new, plan)
+    if not context.is_healthy(new) or is_unhealthy(new):
+        return not is_leaving or _may_leave_later(context, new, plan)
     if not is_starting(new):
-        overlap = max(s.overlap_min, min(s.monitor, OVERLAP_MAX)) if s.is_updating else SETTLE
+        overlap = (
+            max(context.overlap_min, min(context.monitor, OVERLAP_MAX)) if context.is_updating else SETTLE
+        )
         until = time_of(ready_since(new)) + overlap
-        if is_over(until, overlap, s.now):
-            return s.awaits_first_batch and not s.is_confirmed(new, plan)
+        if is_over(until, overlap, context.now):
+            return context.awaits_first_batch and not context.is_confirmed(new, plan)
         plan.requeue_at(until)
         return True
     if is_leaving:
-        return _may_leave_later(s, new, plan)
-    if new.status.state == pb.TASK_STATE_NEW and new.status.err and is_allocated(s.view, s.service):
+        return _may_leave_later(context, new, plan)
+    if (
+        new.status.state == pb.TASK_STATE_NEW
+        and new.status.err
+        and is_allocated(context.view, context.service)
+    ):
         # The networks have no address for both. A rebalance is not worth a gap.
         return bool(new.moves_from)
-    if not new.takes_place_of or not _is_prepared(s, new) or s.takeovers_left <= 0:
+    if not new.takes_place_of or not _is_prepared(context, new) or context.takeovers_left <= 0:
         return True
-    if s.awaited_service:
+    if context.awaited_service:
         # The new task could not start yet.
         return True
-    if not s.budget.allows(old):
+    if not context.budget.allows(old):
         # Before the count: the takeover of another slot may be what the budget waits for.
         return True
-    s.takeovers_left -= 1
+    context.takeovers_left -= 1
     return False
 
 
-def _may_leave_later(s: PlanContext, new: pb.Task, plan: ReconcilePlan) -> bool:
+def _may_leave_later(context: PlanContext, new: pb.Task, plan: ReconcilePlan) -> bool:
+    """Whether a task that must leave its node may still wait for its successor `new`. Requeues."""
     until = time_of(new.created_at) + LEAVE_WAIT_MAX
     plan.requeue_at(until)
     # A drained node is emptied even if no other node can run its tasks.
     has_no_node = new.status.state == pb.TASK_STATE_PENDING and new.status.err
-    return not has_no_node and not is_over(until, LEAVE_WAIT_MAX, s.now)
+    return not has_no_node and not is_over(until, LEAVE_WAIT_MAX, context.now)
 
 
-def _is_prepared(s: PlanContext, task: pb.Task) -> bool:
-    return task.status.state >= pb.TASK_STATE_READY and restart.start_is_due(task, s.now)
+def _is_prepared(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task has reached the state READY, and its restart delay is over."""
+    return task.status.state >= pb.TASK_STATE_READY and restart.start_is_due(task, context.now)
 
 
-def count_takeovers(s: PlanContext, slots: Iterable[SlotTasks]) -> None:
+def count_takeovers(context: PlanContext, slots: Iterable[SlotTasks]) -> None:
     """Sets how many more slots may now be without a running task because of an update.
 
     The update begins with no more slots at a time than that. But slots whose new image was missing when
     their turn came are all prepared at the moment when it is there.
     """
-    changing = sum(_is_changing(s, slot) for slot in slots)
-    s.takeovers_left = (s.update_config.parallelism or len(s.view.tasks)) - changing
+    changing = sum(_is_changing(context, slot) for slot in slots)
+    context.takeovers_left = (context.update_config.parallelism or len(context.view.tasks)) - changing
 
 
-def _is_changing(s: PlanContext, slot: SlotTasks) -> bool:
+def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
+    """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting."""
     # The new task may be of an update that this one has overtaken.
     new = next(iter(slot.current or slot.outdated), None)
-    if new is None or any(s.is_up(task) for task in slot.outdated if task is not new):
+    if new is None or any(context.is_up(task) for task in slot.outdated if task is not new):
         return False
-    return bool(new.takes_place_of) and _is_prepared(s, new) and is_starting(new)
+    return bool(new.takes_place_of) and _is_prepared(context, new) and is_starting(new)
 
 
-def may_be_joined(s: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
+def may_be_joined(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
     """Whether a task that has to leave its node runs until its successor does, as in an update.
 
     Not after a successor has failed: the next ones are restarted as always. Nor while the task that it
     replaces still serves.
     """
-    if not s.serves_while_leaving(leaving):
+    if not context.serves_while_leaving(leaving):
         return False
-    node = s.view.nodes.get(leaving.node_id)
+    node = context.view.nodes.get(leaving.node_id)
     is_evacuated = node is not None and is_drained(node, leaving.endpoint.spec)
-    if s.stops_first(leaving, Act.MOVE if is_evacuated else Act.UPDATE):
+    if context.stops_first(leaving, Act.MOVE if is_evacuated else Act.UPDATE):
         return False
-    if any(task is not leaving and s.is_healthy(task) for task in slot.outdated):
+    if any(task is not leaving and context.is_healthy(task) for task in slot.outdated):
         return False
     return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)

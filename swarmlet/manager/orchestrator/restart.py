@@ -30,11 +30,17 @@ def delay_before(restarts: int, policy: pb.RestartPolicy) -> timedelta:
 
 
 def restarts_after(ended: pb.Task) -> int:
-    """The `restarts` of the task that follows: 1 again after one that ran for the maximum restart delay."""
-    longest = nanoseconds(ended.spec.restart_policy.max_delay_ns)
-    if not longest or not ended_by_itself(ended):
+    """Returns the count of consecutive restarts for an ended task's successor, which sets the backoff.
+
+    The count is 1 again after a task that ran for the maximum restart delay. It is 0 without such a
+    maximum, or if the task did not end by itself.
+    """
+    max_delay = nanoseconds(ended.spec.restart_policy.max_delay_ns)
+    if not max_delay or not ended_by_itself(ended):
         return 0
-    has_lasted = ended.HasField("running_since") and ended_at(ended) - time_of(ended.running_since) >= longest
+    has_lasted = (
+        ended.HasField("running_since") and ended_at(ended) - time_of(ended.running_since) >= max_delay
+    )
     return 1 if has_lasted else ended.restarts + 1
 
 
@@ -49,6 +55,6 @@ def start_is_due(task: pb.Task, now: datetime) -> bool:
 
 
 def is_finally_complete(task: pb.Task) -> bool:
-    """Whether the task has completed, and its policy wants no other after a success."""
+    """Whether the task has completed, and its restart policy does not restart it after a success."""
     condition = task.spec.restart_policy.condition
     return task.status.state == pb.TASK_STATE_COMPLETE and condition != pb.RESTART_CONDITION_ANY

@@ -111,7 +111,7 @@ def _plan_first_batch(context: PlanContext, slots: list[SlotUpdate], plan: Recon
 
 
 def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> None:
-    """Keeps as many slots on the new revision as there are to be canaries, and holds once these run."""
+    """Updates as many slots as the spec wants canaries, and holds the update once the canaries run."""
     canaries = [slot for slot in slots if slot.progress in (Progress.CHANGING, Progress.DONE)]
     others = [slot for slot in slots if slot.progress in (Progress.OUTDATED, Progress.IDLE)]
     paused = _tasks_on_paused_nodes(context, slots)
@@ -167,6 +167,7 @@ def _candidates(context: PlanContext, outdated: list[SlotUpdate]) -> list[SlotUp
 
 
 def _hold_at_canaries(context: PlanContext, canaries: int, slots: int, plan: ReconcilePlan) -> None:
+    """Plans to hold the update at its canaries, or to promote it once the canary wait is over."""
     status, since = context.service.update_status, time_of(context.service.gate.held_at)
     # After a clock was set back the wait begins again: it must not end early.
     if status.state != pb.UPDATE_STATE_HELD or since > context.now + CLOCK_SLACK:
@@ -183,6 +184,7 @@ def _hold_at_canaries(context: PlanContext, canaries: int, slots: int, plan: Rec
 
 
 def _is_in_progress(slot: SlotUpdate) -> bool:
+    """Whether the slot's update is unfinished, or its old task still runs."""
     return slot.progress is not Progress.DONE or slot.replaced is not None
 
 
@@ -232,7 +234,7 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
 def _awaits_readiness(slot: SlotUpdate) -> bool:
     """Whether the slot's new task is unhealthy, has a closed port, or has never accepted.
 
-    A busy one holds nothing back.
+    A task that is only busy does not hold the update back.
     """
     return (
         slot.progress is Progress.DONE
@@ -244,7 +246,7 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
 
 
 def _replace(context: PlanContext, slot: SlotUpdate) -> Edit:
-    """Gives the slot its new task. The one that serves there goes on until the new one has taken over."""
+    """Returns the edit that creates the slot's new task. An old task that is up is not stopped yet."""
     if not context.is_up(slot.task):
         return replace(
             context,
@@ -297,7 +299,7 @@ def _stop_on_failure(context: PlanContext, slots: list[SlotUpdate], plan: Reconc
 
 
 def _reason(context: PlanContext, failed: pb.Task) -> str:
-    """Names the task and its error. What followed for the update is in the update's state."""
+    """Returns a message with the failed task's name and error. The update's state says what followed."""
     node = context.view.nodes.get(failed.node_id)
     # A global service's tasks are named by the ids of their nodes, which mean nothing to users.
     hostname = node.description.hostname if node is not None else ""

@@ -22,49 +22,61 @@ from swarmlet.rules.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.store.transaction import Transaction
 
 
-def plan_rotation(s: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> pb.Task | None:
-    """Plans the `slots` that are no canaries. Returns a task that has failed with the new data, if any."""
-    if _has_old_secret(s, s.service.gate.stable):
-        plan.edits.append(send_event(s, updates.SecretsRotated(s.service.gate.rotated_secrets)))
+def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> pb.Task | None:
+    """Plans to replace the tasks that have an old secret in `slots`, which are not canaries.
+
+    Returns a task whose failure with the new secret stops the rotation, if there is one.
+    """
+    if _has_old_secret(context, context.service.gate.stable):
+        plan.edits.append(send_event(context, updates.SecretsRotated(context.service.gate.rotated_secrets)))
         return None
     waiting, busy = [], 0
-    pause = max(nanoseconds(s.update_config.delay_ns), SETTLE)
+    pause = max(nanoseconds(context.update_config.delay_ns), SETTLE)
     for slot in slots:
-        if (failed := _failure(s, slot)) is not None:
-            if s.update_config.failure_action != pb.FAILURE_ACTION_CONTINUE:
+        if (failed := _failure(context, slot)) is not None:
+            if context.update_config.failure_action != pb.FAILURE_ACTION_CONTINUE:
                 return failed
         elif not slot.outdated:
             continue
-        elif _has_old_secret(s, task := slot.outdated[0]):
+        elif _has_old_secret(context, task := slot.outdated[0]):
             waiting.append(slot)
         elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task) or is_unhealthy(task):
             busy += 1
-        elif not is_over(time_of(ready_since(task)) + pause, pause, s.now):
+        elif not is_over(time_of(ready_since(task)) + pause, pause, context.now):
             busy += 1
             plan.requeue_at(time_of(ready_since(task)) + pause)
     # Those that the old data no longer lets run come first.
-    waiting.sort(key=lambda slot: s.is_up(slot.outdated[0]))
-    allowed = (slot for slot in waiting if s.budget.allows(slot.outdated[0]))
-    for slot in islice(allowed, max((s.update_config.parallelism or len(slots)) - busy, 0)):
-        stable = numbered_model(s.service.gate.stable, s.service, slot.tasks)
-        plan.edits.append(replace(s, slot.outdated[0], like=stable))
+    waiting.sort(key=lambda slot: context.is_up(slot.outdated[0]))
+    allowed = (slot for slot in waiting if context.budget.allows(slot.outdated[0]))
+    for slot in islice(allowed, max((context.update_config.parallelism or len(slots)) - busy, 0)):
+        stable = numbered_model(context.service.gate.stable, context.service, slot.tasks)
+        plan.edits.append(replace(context, slot.outdated[0], like=stable))
     if not waiting and not busy:
-        plan.edits.append(_finish(s))
+        plan.edits.append(_finish(context))
     return None
 
 
-def _has_old_secret(s: PlanContext, task: pb.Task) -> bool:
-    return any(each.secret_id in s.service.gate.rotated_secrets for each in task.spec.container_spec.secrets)
+def _has_old_secret(context: PlanContext, task: pb.Task) -> bool:
+    return any(
+        secret.secret_id in context.service.gate.rotated_secrets
+        for secret in task.spec.container_spec.secrets
+    )
 
 
-def _failure(s: PlanContext, slot: SlotTasks) -> pb.Task | None:
-    began = time_of(s.service.update_status.started_at)
-    new = (task for task in slot.tasks if time_of(task.created_at) >= began and not _has_old_secret(s, task))
+def _failure(context: PlanContext, slot: SlotTasks) -> pb.Task | None:
+    """Returns a task of the slot that was created in this update, has no old secret, and has failed."""
+    began = time_of(context.service.update_status.started_at)
+    new = (
+        task
+        for task in slot.tasks
+        if time_of(task.created_at) >= began and not _has_old_secret(context, task)
+    )
     return next((task for task in new if ended_by_itself(task) and not is_finally_complete(task)), None)
 
 
 @edit
-def _finish(tx: Transaction, s: PlanContext) -> None:
-    if (service := unchanged_service(tx, s.service)) is not None:
+def _finish(tx: Transaction, context: PlanContext) -> None:
+    """Ends the rotation by clearing the gate's list of rotated secrets."""
+    if (service := unchanged_service(tx, context.service)) is not None:
         with tx.edit(service) as changed:
             changed.gate.ClearField("rotated_secrets")

@@ -71,6 +71,8 @@ class ServiceController:
         return [service.id for service in view.services if mode_of(service) in self.modes]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans a service or a node's slots; for a volume, queues the services with waiting tasks."""
+
         def context_of(service: pb.Service) -> PlanContext:
             return PlanContext(view, service, now, self.has_reported)
 
@@ -80,28 +82,33 @@ class ServiceController:
                 self.plan_node(view, node_id, context_of, plan)
             case ("volume", volume):
                 users = filter(self.is_own, view.tasks.find("volume", volume))
-                plan.others.extend({t.service_id for t in users if t.desired_state == pb.TASK_STATE_READY})
+                plan.others.extend(
+                    {task.service_id for task in users if task.desired_state == pb.TASK_STATE_READY}
+                )
             case str(service_id):
                 service = view.services.get(service_id)
                 if service is not None and mode_of(service) in self.modes:
                     self._plan_all_slots(context_of(service), plan)
         return plan
 
-    def _plan_all_slots(self, s: PlanContext, plan: ReconcilePlan) -> None:
-        if gate.is_due(s.service):
-            plan.edits.append(gate.review(s.service.id, s.now))
+    def _plan_all_slots(self, context: PlanContext, plan: ReconcilePlan) -> None:
+        """Plans a whole service: its gate if a review is due, else its `pre_start` steps and slots."""
+        if gate.is_due(context.service):
+            plan.edits.append(gate.review(context.service.id, context.now))
             return
-        plan_pre_start(s, plan)
+        plan_pre_start(context, plan)
         # In a first deployment, no task is made before the steps have succeeded.
-        if not s.is_held_back or s.service.gate.HasField("stable"):
-            plan.gradual = self.plan_service(s, plan)
+        if not context.is_held_back or context.service.gate.HasField("stable"):
+            plan.gradual = self.plan_service(context, plan)
 
 
 def _is_at_gate(service: pb.Service) -> bool:
+    """Whether the rollout gate has not reviewed the service's spec yet, or holds its revision back."""
     return is_unseen(service) or is_held_back(service)
 
 
 def _slot_inputs(task: pb.Task) -> object:
+    """Returns the task's fields whose change makes the controller plan the service again."""
     readiness = is_ready(task), task.status.not_ready.is_overdue, task.evicted
     return (
         _progress(task),
@@ -129,9 +136,10 @@ def _placement_inputs(node: pb.Node) -> object:
     return node.status.state, node.status.addr, node.spec, node.description
 
 
-def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePlan) -> None:
+def remove_all(context: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePlan) -> None:
+    """Plans to set the desired state of the tasks to REMOVE."""
     plan.edits.extend(
-        stop(task.id, s.now, pb.TASK_STATE_REMOVE)
+        stop(task.id, context.now, pb.TASK_STATE_REMOVE)
         for task in tasks
         if task.desired_state < pb.TASK_STATE_REMOVE
     )
@@ -141,9 +149,9 @@ def remove_all(s: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePlan) ->
 
 
 def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
-    """Plans the slots of the tasks on one node; all of a service only while it is updated."""
-    situations: dict[str, PlanContext] = {}
-    whole: set[str] = set()
+    """Plans the replicated slots on a node. Queues the whole service if it has an update or a budget."""
+    contexts: dict[str, PlanContext] = {}
+    services_to_plan: set[str] = set()
     slots = {
         slot_key(task): task.service_id
         for task in view.tasks.find("node", node_id)
@@ -153,59 +161,60 @@ def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, 
         service = view.services.get(service_id)
         if service is None or mode_of(service) != "replicated":
             continue
-        context = situations.setdefault(service_id, context_of(service))
+        context = contexts.setdefault(service_id, context_of(service))
         slot = sort_slot(context, view.tasks.find("slot", key))
         if slot.newest.one_off:
             # An earlier step on this node may be what the next one waits for.
-            whole.update([service_id] if _is_at_gate(service) else [])
+            services_to_plan.update([service_id] if _is_at_gate(service) else [])
             continue
         if context.is_updating or slot.outdated or _is_at_gate(service) or context.budget.is_set:
             # The update may have to replace what the node has lost, and may be waiting for its delay.
             # Tasks from before an update may be outdated because of a label that is only required since.
-            whole.add(service_id)
+            services_to_plan.add(service_id)
         else:
             plan_slot(context, slot, plan)
-    plan.others.extend(whole)
+    plan.others.extend(services_to_plan)
 
 
-def _plan_replicated(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
-    replicas = s.service.spec.mode.replicated.replicas
+def _plan_replicated(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
+    """Plans a replicated service: adds and removes slots, then plans each slot and the update."""
+    replicas = context.service.spec.mode.replicated.replicas
     by_number: dict[int, list[pb.Task]] = {}
-    for task in s.view.tasks.find("service", s.service.id):
+    for task in context.view.tasks.find("service", context.service.id):
         by_number.setdefault(task.slot, []).append(task)
     yield
     slots: dict[int, SlotTasks] = {}
     for number, tasks in by_number.items():
-        slots[number] = sort_slot(s, tasks)
+        slots[number] = sort_slot(context, tasks)
         yield
-    taken = {n: slot for n, slot in slots.items() if slot.is_taken}
+    taken = {number: slot for number, slot in slots.items() if slot.is_taken}
 
     kept = dict(sorted(taken.items()))
     yield
-    for slot in (yield from _superfluous(s, list(taken.values()), len(taken) - replicas)):
+    for slot in (yield from _superfluous(context, list(taken.values()), len(taken) - replicas)):
         del kept[slot.number]
     free = (number for number in count(1) if number not in taken)
-    new_numbers = list(islice(free, max(gate.replicas_due(s) - len(taken), 0)))
+    new_numbers = list(islice(free, max(gate.replicas_due(context) - len(taken), 0)))
     for number in new_numbers[:NEW_SLOTS_PER_PASS_MAX]:
-        plan.edits.append(fill(s, number, "", by_number.get(number, [])))
+        plan.edits.append(fill(context, number, "", by_number.get(number, [])))
     if len(new_numbers) > NEW_SLOTS_PER_PASS_MAX:
-        plan.requeue_at(s.now)
+        plan.requeue_at(context.now)
     desired = {*kept, *new_numbers}
     for number, tasks in by_number.items():
         if number not in desired:
-            remove_all(s, tasks, plan)
+            remove_all(context, tasks, plan)
             yield
 
-    count_takeovers(s, kept.values())
+    count_takeovers(context, kept.values())
     for slot in kept.values():
-        plan_slot(s, slot, plan)
+        plan_slot(context, slot, plan)
         yield
-    yield from plan_rollout(s, list(kept.values()), plan)
-    s.budget.report(plan)
+    yield from plan_rollout(context, list(kept.values()), plan)
+    context.budget.report(plan)
 
 
 def _superfluous(
-    s: PlanContext, slots: list[SlotTasks], count: int
+    context: PlanContext, slots: list[SlotTasks], count: int
 ) -> Generator[None, None, list[SlotTasks]]:
     """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest.
 
@@ -214,17 +223,19 @@ def _superfluous(
     """
     if count <= 0:
         return []
-    if has_identity(s.service.spec.task_template):
+    if has_identity(context.service.spec.task_template):
         return sorted(slots, key=lambda slot: slot.number)[-count:]
     on_node: dict[str, int] = {}
     order: list[tuple[bool, bool, int, int, SlotTasks]] = []
     for slot in sorted(slots, key=lambda slot: slot.number):
-        running = [t for t in (*slot.current, *slot.outdated) if is_ready(t) and s.is_healthy(t)]
-        nth = 0
+        running = [
+            task for task in (*slot.current, *slot.outdated) if is_ready(task) and context.is_healthy(task)
+        ]
+        position_on_node = 0
         if running:
-            nth = on_node[running[0].node_id] = on_node.get(running[0].node_id, 0) + 1
-        is_broken = s.is_paused and not s.is_good(slot.task)
-        order.append((is_broken, not running, nth, slot.number, slot))
+            position_on_node = on_node[running[0].node_id] = on_node.get(running[0].node_id, 0) + 1
+        is_broken = context.is_paused and not context.is_good(slot.task)
+        order.append((is_broken, not running, position_on_node, slot.number, slot))
         yield
     order.sort(key=lambda entry: entry[:-1], reverse=True)
     return [entry[-1] for entry in order[:count]]
@@ -234,59 +245,73 @@ def _superfluous(
 
 
 def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
+    """Plans each global service's slot on the node, or queues the whole service for an update."""
     for service in view.services:
         if mode_of(service) == "global":
-            s = context_of(service)
+            context = context_of(service)
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
-            if _is_at_gate(service) or any(is_desired_up(t) and s.revision.is_outdated(t) for t in tasks):
+            if _is_at_gate(service) or any(
+                is_desired_up(task) and context.revision.is_outdated(task) for task in tasks
+            ):
                 # After a pause, the node takes part in updates again: all of the service is planned.
                 plan.others.append(service.id)
-            elif slot := _slot_of_node(s, node_id, tasks, plan):
-                plan_slot(s, slot, plan)
+            elif slot := _slot_of_node(context, node_id, tasks, plan):
+                plan_slot(context, slot, plan)
 
 
-def _plan_global(s: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
-    by_node: dict[str, list[pb.Task]] = {node.id: [] for node in s.view.nodes}
-    for task in s.view.tasks.find("service", s.service.id):
+def _plan_global(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
+    """Plans a global service: its slot on each node, and then the update."""
+    by_node: dict[str, list[pb.Task]] = {node.id: [] for node in context.view.nodes}
+    for task in context.view.tasks.find("service", context.service.id):
         by_node.setdefault(task.node_id, []).append(task)
-    found = (_slot_of_node(s, node_id, tasks, plan) for node_id, tasks in by_node.items())
+    found = (_slot_of_node(context, node_id, tasks, plan) for node_id, tasks in by_node.items())
     slots = [slot for slot in found if slot is not None]
-    count_takeovers(s, slots)
+    count_takeovers(context, slots)
     for slot in slots:
-        plan_slot(s, slot, plan)
-    yield from plan_rollout(s, slots, plan)
+        plan_slot(context, slot, plan)
+    yield from plan_rollout(context, slots, plan)
 
 
 def _slot_of_node(
-    s: PlanContext, node_id: str, tasks: list[pb.Task], plan: ReconcilePlan
+    context: PlanContext, node_id: str, tasks: list[pb.Task], plan: ReconcilePlan
 ) -> SlotTasks | None:
-    """The node's slot, if it takes part in updates; else plans all that it needs, and returns None."""
-    node = s.node(node_id)
+    """Returns a global service's slot on the node, if the slot takes part in updates.
+
+    Otherwise plans to create, stop or remove the slot's tasks as needed, and returns None.
+    """
+    node = context.node(node_id)
     if node is None:
         # No task will ever follow there, and so none would push these out of the history.
-        remove_all(s, tasks, plan)
+        remove_all(context, tasks, plan)
         return None
-    if not _may_run_on(s, node, tasks):
-        plan.edits.extend(retire(s, task) for task in tasks if is_desired_up(task))
+    if not _may_run_on(context, node, tasks):
+        plan.edits.extend(retire(context, task) for task in tasks if is_desired_up(task))
         return None
     if any(task.may_return for task in tasks):
         # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
         return None
-    if availability_for(node, s.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
+    if availability_for(node, context.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
         # What runs stays, what ended is not started again until the node takes new tasks.
-        plan.edits.extend(stop(t.id, s.now) for t in tasks if is_desired_up(t) and not s.is_healthy(t))
+        plan.edits.extend(
+            stop(task.id, context.now)
+            for task in tasks
+            if is_desired_up(task) and not context.is_healthy(task)
+        )
         return None
-    slot = sort_slot(s, tasks) if tasks else None
+    slot = sort_slot(context, tasks) if tasks else None
     if slot is None or not slot.is_taken:
-        plan.edits.append(fill(s, 0, node_id, tasks))
+        plan.edits.append(fill(context, 0, node_id, tasks))
         return None
     return slot
 
 
-def _may_run_on(s: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bool:
-    endpoint, spec = s.service.spec.endpoint_spec, s.service.spec.task_template
-    if s.fallback is not None and not any(is_desired_up(t) and not s.revision.is_outdated(t) for t in tasks):
-        spec = s.fallback.spec
+def _may_run_on(context: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bool:
+    """Whether the node is eligible for the global service; `tasks` are the service's tasks there."""
+    endpoint, spec = context.service.spec.endpoint_spec, context.service.spec.task_template
+    if context.fallback is not None and not any(
+        is_desired_up(task) and not context.revision.is_outdated(task) for task in tasks
+    ):
+        spec = context.fallback.spec
     return (
         node.status.state != pb.NODE_STATE_DOWN
         and not is_drained(node, endpoint)

@@ -46,84 +46,98 @@ STOP_WAIT_MAX = timedelta(minutes=1)
 """How long beyond its grace period a predecessor is waited for (SwarmKit's TaskTimeout)."""
 
 
-def plan_slot(s: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
-    """Adds to `plan` what the slot needs, independently of other slots."""
+def plan_slot(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
+    """Plans one slot by itself: stops surplus tasks, and replaces or starts the task that remains."""
     desired = [*slot.current, *slot.outdated]
     if not desired:
         return
-    new, old = pair_of(s, slot)
-    if old is not None and not keeps_old_task(s, old, new, plan):
+    new, old = pair_of(context, slot)
+    if old is not None and not keeps_old_task(context, old, new, plan):
         old = None
     for task in [task for task in desired if task is not new and task is not old]:
-        if s.budget.allows(task):
-            plan.edits.append(retire(s, task))
+        if context.budget.allows(task):
+            plan.edits.append(retire(context, task))
         elif old is None:
             old = task
-    if old is not None and _has_to_make_room(s, new, old):
-        plan.edits.append(retire(s, new))
-    elif not s.is_healthy(new):
-        _follow(s, new, old, slot, plan)
+    if old is not None and _has_to_make_room(context, new, old):
+        plan.edits.append(retire(context, new))
+    elif not context.is_healthy(new):
+        _follow(context, new, old, slot, plan)
     elif new.desired_state == pb.TASK_STATE_READY:
-        _start_when_due(s, new, old, slot, plan)
+        _start_when_due(context, new, old, slot, plan)
 
 
-def _has_to_make_room(s: PlanContext, new: pb.Task, old: pb.Task) -> bool:
-    """Whether a task that waits for the old one to stop gives its node up for a missing replica."""
-    is_apart = new.takes_place_of == old.id and new.node_id != old.node_id
-    return is_apart and s.stops_first(old) and not s.budget.allows_preparing(old)
+def _has_to_make_room(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
+    """Whether the new task, which waits for the old task to stop, frees its node for a missing replica."""
+    waits_on_other_node = new.takes_place_of == old.id and new.node_id != old.node_id
+    return waits_on_other_node and context.stops_first(old) and not context.budget.allows_preparing(old)
 
 
 def _start_when_due(
-    s: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
+    context: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
 ) -> None:
-    if (backup_deadline := stopped_until(s.service, s.now)) is not None:
+    """Plans to start a prepared task once no backup, delay, dependency or predecessor holds it back.
+
+    `beside` is the slot's old task, if that keeps running for now.
+    """
+    if (backup_deadline := stopped_until(context.service, context.now)) is not None:
         plan.requeue_at(backup_deadline)
         return
-    if not restart.start_is_due(task, s.now):
+    if not restart.start_is_due(task, context.now):
         plan.requeue_at(time_of(task.start_after))
         return
-    if _waits_for_dependency(s, task, plan):
+    if _waits_for_dependency(context, task, plan):
         return
-    earlier = (*slot.tasks, *leftovers(s.view, data_of(task)))
-    before = [t for t in earlier if t.id != task.id and is_occupying(t)]
-    if before and task.status.state < pb.TASK_STATE_ASSIGNED:
+    earlier = (*slot.tasks, *leftovers(context.view, data_of(task)))
+    predecessors = [other for other in earlier if other.id != task.id and is_occupying(other)]
+    if predecessors and task.status.state < pb.TASK_STATE_ASSIGNED:
         # Which tasks it has to wait for depends on its node.
         return
     if beside is not None and task.takes_place_of:
         return
-    if before and why_held(s.view, task):
+    if predecessors and why_held(context.view, task):
         # This may take days. A task without a node says why it waits, and keeps no room.
-        plan.edits.append(replace(s, task, like=task, is_canary=s.is_held_back))
+        plan.edits.append(replace(context, task, like=task, is_canary=context.is_held_back))
         return
-    if len(before) == 1 and _has_overlapped(s, task, before[0], slot):
+    if len(predecessors) == 1 and _has_overlapped(context, task, predecessors[0], slot):
         # The old task may have a grace period of hours.
-        before = []
-    until = max((t for old in before if old is not beside and (t := waits_until(s, task, old))), default=None)
+        predecessors = []
+    until = max(
+        (
+            deadline
+            for old in predecessors
+            if old is not beside and (deadline := waits_until(context, task, old))
+        ),
+        default=None,
+    )
     if until is None:
-        plan.edits.append(start_prepared(task.id, next((each.spec.name for each in s.missing_services), "")))
+        plan.edits.append(
+            start_prepared(task.id, next((service.spec.name for service in context.missing_services), ""))
+        )
     else:
         plan.requeue_at(until)
 
 
-def _waits_for_dependency(s: PlanContext, task: pb.Task, plan: ReconcilePlan) -> bool:
+def _waits_for_dependency(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> bool:
+    """Whether `depends_on` keeps the task from starting. Plans to store the awaited service's name."""
     if task.status.state < pb.TASK_STATE_ASSIGNED:
         # It may get a node only at the next boot, when its dependencies are missing.
-        return bool(s.service.dependencies.needs)
-    if task.awaited_service != s.awaited_service:
-        plan.edits.append(note_wait(task.id, s.awaited_service))
-    if s.awaited_service:
-        plan.requeue_at(s.now + REPORT_POLL)
-    return bool(s.awaited_service)
+        return bool(context.service.dependencies.needs)
+    if task.awaited_service != context.awaited_service:
+        plan.edits.append(note_wait(task.id, context.awaited_service))
+    if context.awaited_service:
+        plan.requeue_at(context.now + REPORT_POLL)
+    return bool(context.awaited_service)
 
 
-def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
-    """How long, at least, `task` waits for a predecessor that is still being stopped; None: not at all."""
-    is_near = predecessor.node_id == task.node_id
-    is_guarded = all(guarded_share(s.view, each, task.service_id) for each in (task, predecessor))
-    if is_guarded and s.node(predecessor.node_id) is not None:
-        return s.now + STOP_WAIT_MAX
-    if s.node_fit(predecessor) is NodeFit.LOST and not is_near:
-        return _waits_for_lost(s, task, predecessor)
+def waits_until(context: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
+    """Returns until when, at least, `task` waits for a stopping predecessor; None if it need not wait."""
+    is_same_node = predecessor.node_id == task.node_id
+    is_guarded = all(guarded_share(context.view, writer, task.service_id) for writer in (task, predecessor))
+    if is_guarded and context.node(predecessor.node_id) is not None:
+        return context.now + STOP_WAIT_MAX
+    if context.node_fit(predecessor) is NodeFit.LOST and not is_same_node:
+        return _waits_for_lost(context, task, predecessor)
     grace_ns = grace_period_ns(predecessor)
     # A replica that was scaled away is not replaced: a new one may run beside it, as in any other slot.
     is_scaled_away = (
@@ -131,75 +145,85 @@ def waits_until(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime
     )
     longest = STOP_WAIT_MAX if is_scaled_away else restart.nanoseconds(grace_ns) + STOP_WAIT_MAX
     until = max(time_of(task.created_at), time_of(predecessor.updated_at)) + longest
-    if not is_over(until, longest, s.now):
+    if not is_over(until, longest, context.now):
         return until
     # Only the predecessor's node can say that it has made room, and no longer writes to a volume.
-    needs_its_place = is_near and (not is_scaled_away or bool(data_of(task) & data_of(predecessor)))
+    needs_its_place = is_same_node and (not is_scaled_away or bool(data_of(task) & data_of(predecessor)))
     has_to_wait = needs_its_place or exclude_each_other(task, predecessor)
-    return s.now + STOP_WAIT_MAX if has_to_wait else None
+    return context.now + STOP_WAIT_MAX if has_to_wait else None
 
 
-def _waits_for_lost(s: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
-    node = s.node(predecessor.node_id)
+def _waits_for_lost(context: PlanContext, task: pb.Task, predecessor: pb.Task) -> datetime | None:
+    """Returns until when the task waits for a predecessor on a lost node; None if it need not wait."""
+    node = context.node(predecessor.node_id)
     # A task with a claim is on another node only because a user has sent it there.
-    if node is None or claimed_keys(s.view, task):
+    if node is None or claimed_keys(context.view, task):
         return None
-    until = awaited_until(s.view, predecessor, node)
-    return None if until is None or is_over(until, STAND_IN_DELAY, s.now) else until
+    until = awaited_until(context.view, predecessor, node)
+    return None if until is None or is_over(until, STAND_IN_DELAY, context.now) else until
 
 
-def _has_overlapped(s: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
-    """Whether the slot has run two tasks already, because one was to start first, or a node was lost."""
+def _has_overlapped(context: PlanContext, task: pb.Task, stopping: pb.Task, slot: SlotTasks) -> bool:
+    """Whether `task` may start beside `stopping`, because a later task of the slot has run already.
+
+    That happens after a start-first replacement, or the loss of a node.
+    """
     if stopping.service_id != task.service_id or stopping.id == task.takes_place_of:
         return False
-    if stopping.node_id == task.node_id and data_of(task) & data_of(stopping) and s.stops_first(stopping):
+    if (
+        stopping.node_id == task.node_id
+        and data_of(task) & data_of(stopping)
+        and context.stops_first(stopping)
+    ):
         return False
     later = (other for other in slot.tasks if age_order(other) > age_order(stopping))
-    has_had_company = any(other.HasField("running_since") for other in later)
-    return has_had_company and not (exclude_each_other(task, stopping) or guarded_share(s.view, task))
+    has_later_task_run = any(other.HasField("running_since") for other in later)
+    return has_later_task_run and not (
+        exclude_each_other(task, stopping) or guarded_share(context.view, task)
+    )
 
 
 def _follow(
-    s: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
+    context: PlanContext, ended: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
 ) -> None:
     """Replaces the slot's task, which has ended or cannot stay on its node, if another one may follow.
 
     `beside` is the task that it was to take over from.
     """
-    fit = s.node_fit(ended)
-    if s.is_global and fit is not NodeFit.FITS:
-        plan.edits.append(retire(s, ended))
+    fit = context.node_fit(ended)
+    if context.is_global and fit is not NodeFit.FITS:
+        plan.edits.append(retire(context, ended))
         return
     is_outdated = bool(slot.outdated) and ended is slot.outdated[0]
-    is_spared = is_outdated and s.spares(ended)
-    if is_outdated and s.is_rolling and not is_spared:
+    is_spared = is_outdated and context.spares(ended)
+    if is_outdated and context.is_rolling and not is_spared:
         # The rollout replaces it by the new revision at once; nothing is gained by a delay.
         return
     lost_its_node = fit is not NodeFit.FITS or ended.status.state == pb.TASK_STATE_ORPHANED
-    is_due = restart.start_is_due(ended, s.now)
+    is_due = restart.start_is_due(ended, context.now)
     if not is_due and not lost_its_node:
         # It failed while it was being prepared: the rest of its delay keeps the slot from restarting at once.
         plan.requeue_at(time_of(ended.start_after))
         return
     is_followed = may_follow(ended, slot.tasks)
-    stop_old = not (is_followed and may_be_joined(s, ended, slot))
-    if stop_old and not s.budget.allows(ended):
+    stop_old = not (is_followed and may_be_joined(context, ended, slot))
+    if stop_old and not context.budget.allows(ended):
         return
     if not is_followed:
-        plan.edits.append(retire(s, ended))
+        plan.edits.append(retire(context, ended))
         return
     if is_due:
         restarts = restart.restarts_after(ended)
         delay = restart.delay_before(restarts, ended.spec.restart_policy)
-        start_after = s.now if lost_its_node else s.now + delay
+        start_after = context.now if lost_its_node else context.now + delay
     else:
         # Its own delay is not over: its successor waits for the rest.
         restarts, start_after = ended.restarts, time_of(ended.start_after)
     plan.edits.append(
         replace(
-            s,
+            context,
             ended,
-            start_after=start_after if start_after > s.now else None,
+            start_after=start_after if start_after > context.now else None,
             restarts=restarts,
             keep_revision=is_spared,
             stop_old=stop_old,
@@ -209,32 +233,39 @@ def _follow(
 
 
 @edit
-def retire(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
-    """Takes a task out of its slot, unless its budget keeps it."""
+def retire(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
+    """Shuts a task down without creating a successor, unless the disruption budget forbids the stop."""
     task = tx.get(pb.Task, planned.id)
-    if task is not None and task.desired_state < pb.TASK_STATE_SHUTDOWN and budget.spend(tx, task, s.now):
-        _take_out(tx, s, task)
+    if (
+        task is not None
+        and task.desired_state < pb.TASK_STATE_SHUTDOWN
+        and budget.spend(tx, task, context.now)
+    ):
+        _take_out(tx, context, task)
 
 
-def _take_out(tx: Transaction, s: PlanContext, task: pb.Task) -> None:
-    """A task on a node that is down may return: see `manager.returning_tasks`."""
-    node = s.node(task.node_id)
+def _take_out(tx: Transaction, context: PlanContext, task: pb.Task) -> None:
+    """Sets the task's desired state to SHUTDOWN.
+
+    A task on a node that is down may return: see `manager.returning_tasks`.
+    """
+    node = context.node(task.node_id)
     is_down = node is not None and node.status.state == pb.NODE_STATE_DOWN
     may_run = is_occupying(task) and task.desired_state != pb.TASK_STATE_READY
     if node is None or not (is_down and may_run):
-        shut_down(tx, task, pb.TASK_STATE_SHUTDOWN, s.now)
+        shut_down(tx, task, pb.TASK_STATE_SHUTDOWN, context.now)
         return
     with tx.edit(task) as changed:
         changed.desired_state = pb.TASK_STATE_SHUTDOWN
         changed.may_return = True
-        changed.node_lost_at.FromDatetime(s.now)
+        changed.node_lost_at.FromDatetime(context.now)
         changed.status.err = f"node down: {node.status.message or HEARTBEAT_FAILURE}"
 
 
 @edit
 def replace(
     tx: Transaction,
-    s: PlanContext,
+    context: PlanContext,
     old: pb.Task,
     *,
     start_after: datetime | None = None,
@@ -250,9 +281,10 @@ def replace(
     """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
 
     With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
-    the moment. So it has while an update is paused, and behind a gate unless it `is_canary`. `waits_for` is
-    the id of the task that has to stop before it starts: see `Task.takes_place_of`. `like` is a task whose
-    revision it gets instead, and `node_id` the node that it must run on. It `ignores_budget` for a user who
+    the moment. The same applies while an update is paused, and behind a gate unless `is_canary` is set.
+    With `stop_old`, the old task is shut down too. `waits_for` is the id of the task that has to stop before
+    the new task starts: see `Task.takes_place_of`. `like` is a task whose revision the new task gets instead,
+    and `node_id` the node that the new task must run on. `ignores_budget` is for a user who
     has asked for this very stop, as for a backup.
     """
     current = tx.get(pb.Task, old.id)
@@ -260,22 +292,24 @@ def replace(
     if service is None or current is None or is_unseen(service):
         return
     if is_held_back(service):
-        if is_canary and service.gate != s.service.gate:
+        if is_canary and service.gate != context.service.gate:
             return
         keep_revision = not is_canary and Revision(service, tx.view.nodes.get).is_outdated(current)
-    elif s.service.update_status.state == pb.UPDATE_STATE_PAUSED and s.revision.is_outdated(current):
+    elif context.service.update_status.state == pb.UPDATE_STATE_PAUSED and context.revision.is_outdated(
+        current
+    ):
         # Not in a paused rollback: outdated tasks then have the revision that had to be rolled back.
         keep_revision = True
-        if like is None and s.fallback is not None and s.is_good(current):
+        if like is None and context.fallback is not None and context.is_good(current):
             # Unlike the old task, it has the placement rules that were changed during the update.
-            like = numbered_model(s.fallback, service, [current])
+            like = numbered_model(context.fallback, service, [current])
     if is_desired_up(old):
         if not is_desired_up(current) or tx.fills(slot_key(current)):
             return
         if stop_old:
-            if not (ignores_budget or budget.spend(tx, current, s.now)):
+            if not (ignores_budget or budget.spend(tx, current, context.now)):
                 return
-            _take_out(tx, s, current)
+            _take_out(tx, context, current)
     elif not slot_is_free(tx, old.service_id, old.slot, old.node_id):
         return
     known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))
@@ -287,22 +321,26 @@ def replace(
         tx,
         service,
         slot=old.slot,
-        node_id=old.node_id if s.is_global else node_id,
+        node_id=old.node_id if context.is_global else node_id,
         has_to_wait=start_after is not None or any(map(is_occupying, slot)),
         start_after=start_after,
         restarts=restarts,
         like=like or (current if keep_revision else None),
         run=current.job_iteration.index if current.HasField("job_iteration") else None,
-        now=s.now,
+        now=context.now,
     )
     # If a budget has kept the task that `old` was waiting for, the new one waits for it too.
-    is_still_up = any(each.id == current.takes_place_of and is_desired_up(each) for each in slot)
+    is_still_up = any(other.id == current.takes_place_of and is_desired_up(other) for other in slot)
     task.takes_place_of = waits_for or (current.takes_place_of if is_still_up else "")
     tx.create(task)
 
 
 def evict(view: Tables, task: pb.Task, now: datetime) -> Edit:
-    """Takes a task off a copy of its data for a user's sake, whatever its restart policy and its budget."""
+    """Returns an edit that replaces the task, whatever its restart policy and its budget.
+
+    This takes a task off a copy of its data at a user's request. A one-off task, or the task of a
+    removed service, is only stopped.
+    """
     service = view.services.get(task.service_id)
     if task.one_off or service is None:
         return stop(task.id, now)
@@ -312,7 +350,7 @@ def evict(view: Tables, task: pb.Task, now: datetime) -> Edit:
 @edit
 def fill(
     tx: Transaction,
-    s: PlanContext,
+    context: PlanContext,
     number: int,
     node_id: str,
     tasks: Sequence[pb.Task],
@@ -323,19 +361,26 @@ def fill(
 
     `run` is the iteration of a job that it belongs to.
     """
-    service = tx.get(pb.Service, s.service.id)
+    service = tx.get(pb.Service, context.service.id)
     if service is None or is_unseen(service) or not slot_is_free(tx, service.id, number, node_id):
         return
     if is_held_back(service) and not service.gate.HasField("stable"):
         return
     if run is not None and run not in runs_of(service.job_status):
         return
-    model = s.fallback if service == s.service else fallback_model(tx.view, service)
+    model = context.fallback if service == context.service else fallback_model(tx.view, service)
     like = None if model is None else numbered_model(model, service, tasks)
-    data = s.data if like is None else data_of(like)
-    has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(s.view, data))
+    data = context.data if like is None else data_of(like)
+    has_to_wait = any(map(is_occupying, tasks)) or bool(leftovers(context.view, data))
     task = new_task(
-        tx, service, slot=number, node_id=node_id, has_to_wait=has_to_wait, like=like, run=run, now=s.now
+        tx,
+        service,
+        slot=number,
+        node_id=node_id,
+        has_to_wait=has_to_wait,
+        like=like,
+        run=run,
+        now=context.now,
     )
     tx.create(task)
 

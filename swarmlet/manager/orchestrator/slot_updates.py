@@ -60,31 +60,35 @@ class SlotUpdate:
 
 
 def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
-    """Adds to the slot's progress what depends on time: since when it is done, and what has failed."""
+    """Returns the slot's progress in the update, with when a new task was ready and which has failed."""
     recent, serving = slot.recent, slot.attempts(context.is_healthy)
-    earlier = [
-        at for t in serving if ended_before_update(context, t) and (at := reached_running_at(t)) is not None
-    ]
-    now = [
+    reached_earlier = [
         at
-        for t in serving
-        if not ended_before_update(context, t) and (at := reached_running_at(t)) is not None
+        for task in serving
+        if ended_before_update(context, task) and (at := reached_running_at(task)) is not None
     ]
-    now += (no_node_until(context, t) for t in recent if _has_no_node(context, t))
-    reached = now or earlier
-    failed = next((t for t in recent if is_of_update(context, t) and _has_failed(context, t)), None)
+    reached_in_update = [
+        at
+        for task in serving
+        if not ended_before_update(context, task) and (at := reached_running_at(task)) is not None
+    ]
+    reached_in_update += (no_node_until(context, task) for task in recent if _has_no_node(context, task))
+    reached = reached_in_update or reached_earlier
+    failed = next(
+        (task for task in recent if is_of_update(context, task) and _has_failed(context, task)), None
+    )
     if slot.current:
         new = slot.current[0]
         if waits_for_node(new) and slot.is_replaced and _had_no_node(context, slot):
             # There was no room for it before the update either: no reason to hold the update up.
             return SlotUpdate(slot, Progress.DONE, new, has_no_capacity=True)
-        is_tried_again = slot.is_replaced and bool(earlier) and not now
+        is_tried_again = slot.is_replaced and bool(reached_earlier) and not reached_in_update
         progress = Progress.DONE if reached else slot.progress(context.is_healthy)
         if is_tried_again and any(map(context.is_up, slot.outdated)):
             # The earlier attempts have left the old task in place, so the slot is still to be changed.
             progress = Progress.CHANGING
         runs = is_ready(new) and context.is_healthy(new)
-        replaced = next((t for t in slot.outdated if runs and context.is_up(t)), None)
+        replaced = next((task for task in slot.outdated if runs and context.is_up(task)), None)
         reached_at = min(reached, default=None)
         return SlotUpdate(
             slot, progress, new, slot.is_replaced, reached_at, failed, replaced, is_tried_again=is_tried_again
@@ -169,8 +173,10 @@ def _has_no_node(context: PlanContext, task: pb.Task) -> bool:
 
 
 def waits_for_node(task: pb.Task) -> bool:
+    """Whether the task is unassigned and has an error, as when no node or address was found for it."""
     return task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
 
 
 def no_node_until(context: PlanContext, task: pb.Task) -> datetime:
+    """Returns the deadline after which a task without a node counts as a failure of the update."""
     return max(time_of(task.created_at), time_of(context.service.update_status.started_at)) + NO_NODE_MAX

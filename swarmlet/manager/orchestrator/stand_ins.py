@@ -21,7 +21,7 @@ STAND_IN_DELAY = timedelta(seconds=30)
 
 
 def absent_tasks(view: Tables, task: pb.Task) -> list[pb.Task]:
-    """The tasks of the same slot that may return, with their times by the present clock."""
+    """Returns the slot's tasks that may return with their nodes, with times by the present clock."""
     if not view.tasks.count("may_return", task.service_id):
         return []
     clock = ClockSteps(view)
@@ -31,12 +31,15 @@ def absent_tasks(view: Tables, task: pb.Task) -> list[pb.Task]:
 def leftovers(view: Tables, volumes: Iterable[str]) -> list[pb.Task]:
     """Returns the tasks of removed services that are still stopping and have one of the volumes."""
     users = [task for volume in volumes for task in view.tasks.find("volume", volume)]
-    left = [t for t in users if is_occupying(t) and view.services.get(t.service_id) is None]
-    return list(map(ClockSteps(view).task, left)) if left else []
+    stopping = [task for task in users if is_occupying(task) and view.services.get(task.service_id) is None]
+    return list(map(ClockSteps(view).task, stopping)) if stopping else []
 
 
 def why_held(view: Tables, task: pb.Task) -> str:
-    """Names the node that the task waits for as long as it is down, and the remedy; empty if none."""
+    """Returns a message if the task waits for a down node that may write to its share; else empty.
+
+    The wait lasts as long as the node is down. The message names the node and the remedy.
+    """
     if not guarded_share(view, task):
         return ""
     for old in (*view.tasks.find("slot", slot_key(task)), *leftovers(view, data_of(task))):

@@ -53,6 +53,7 @@ def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
 
 
 def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
+    """Returns whether the task can stay on its node, by the node's state and the task's constraints."""
     node = node_of(task.node_id)
     fit = node_fit_for(task.node_id, task.endpoint.spec, node_of)
     return NodeFit.LEAVING if fit is NodeFit.FITS and node is not None and _is_misplaced(task, node) else fit
@@ -79,7 +80,7 @@ def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
 
 
 def was_assigned(task: pb.Task) -> bool:
-    """Whether a node had room for the task. Tasks of global services have a node's id from the beginning."""
+    """Whether the scheduler has ever assigned the task. Global tasks have a node id even before that."""
     is_waiting = task.status.state < pb.TASK_STATE_ASSIGNED
     return (
         bool(task.node_id)
@@ -126,7 +127,7 @@ def new_task(
     run: int | None = None,
     now: datetime,
 ) -> pb.Task:
-    """A task of the service as it is now, or of the revision of the task `like`.
+    """Builds a task of the service's current revision, or that of `like`. The caller stores the task.
 
     `run` is the iteration that a job's task is of. One that `has_to_wait` is prepared
     ahead: see `start_prepared`. It is PENDING if it can have its addresses, which are taken in the
@@ -164,24 +165,26 @@ def new_task(
 
 
 def next_sequence(view: Tables, task: pb.Task) -> int:
-    """Returns the `sequence` of a new task; 0 while a leader may follow that does not count."""
+    """Returns a new task's sequence number in its slot; 0 while an older manager could become leader."""
     if view.feature_level < CLOCK_STEPS_LEVEL:
         return 0
-    return max((each.sequence for each in view.tasks.find("slot", slot_key(task))), default=0) + 1
+    return max((other.sequence for other in view.tasks.find("slot", slot_key(task))), default=0) + 1
 
 
 def _complete_image(task: pb.Task, service: pb.Service) -> None:
     """Gives the task the service's present login for its image, and names the image of a rollback."""
     container = task.spec.container_spec
-    present, previous = (each.task_template.container_spec for each in (service.spec, service.previous_spec))
+    present, previous = (spec.task_template.container_spec for spec in (service.spec, service.previous_spec))
     # The login of the task that this one is like may have expired.
-    if login := next((each.pull_auth for each in (present, previous) if each.image == container.image), b""):
+    if login := next(
+        (candidate.pull_auth for candidate in (present, previous) if candidate.image == container.image), b""
+    ):
         container.pull_auth = login
     task.rollback_image = "" if previous.image == container.image else previous.image
 
 
 def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task:
-    """What all tasks of a spec have in common."""
+    """Returns a model task with the fields that all tasks of the spec have in common."""
     task = pb.Task(spec=spec.task_template, spec_version=pb.Version(index=spec_version))
     task.endpoint.spec.CopyFrom(spec.endpoint_spec)
     cluster = view.cluster()
@@ -224,7 +227,7 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
 def stop(
     tx: Transaction, task_id: str, now: datetime, desired: pb.TaskState.ValueType = pb.TASK_STATE_SHUTDOWN
 ) -> None:
-    """Advances the desired state of a task, for good."""
+    """Raises the task's desired state to `desired`, so that the task stops. Never lowers the state."""
     task = tx.get(pb.Task, task_id)
     if task is not None and task.desired_state < desired:
         shut_down(tx, task, desired, now)
@@ -232,7 +235,7 @@ def stop(
 
 @edit
 def start_prepared(tx: Transaction, task_id: str, missing_service: str = "") -> None:
-    """Lets a task that was prepared ahead go on from READY. It may have to do without a dependency."""
+    """Starts a task that waits in READY. `missing_service` names a dependency that it starts without."""
     task = tx.get(pb.Task, task_id)
     if task is None or task.desired_state != pb.TASK_STATE_READY or is_terminal(task.status.state):
         return

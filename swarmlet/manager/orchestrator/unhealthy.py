@@ -53,10 +53,12 @@ class UnhealthyTasks:
 
 
 def _awaits_eviction(task: pb.Task) -> bool:
+    """Whether the task runs, fails its health check, and has not been evicted yet."""
     return bool(task.status.health_error) and is_running(task) and not task.evicted
 
 
 def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
+    """Chooses which of the service's unhealthy tasks to evict now, usually one at a time."""
     unhealthy, ready, changing = [], [], []
     for task in context.view.tasks.find("service", context.service.id):
         yield
@@ -96,6 +98,7 @@ def _is_steady(context: PlanContext, task: pb.Task) -> bool:
 
 @edit
 def _evict(tx: Transaction, task_id: str) -> None:
+    """Marks the task as evicted, if the task is still running and unhealthy."""
     task = tx.get(pb.Task, task_id)
     if task is not None and _awaits_eviction(task):
         with tx.edit(task) as changed:

@@ -49,7 +49,7 @@ class Replicas:
         self.labels = spread_labels(self.model)
 
     def is_of_request(self, task: pb.Task) -> bool:
-        """Whether the present request has made the task."""
+        """Whether the task was created by a move of the user's current rebalance request."""
         is_later = task.created_at.ToNanoseconds() >= self.service.rebalance_asked.ToNanoseconds()
         return self.is_requested and bool(task.moves_from) and is_later
 
@@ -73,7 +73,9 @@ class Balance:
         """By service: why none of its tasks is moved."""
         # The accounts count a task that is being moved twice.
         known = {replicas.service.id for replicas in services}
-        self._loads = Counter(_node_of(t) for replicas in services for t in replicas.tasks if is_desired(t))
+        self._loads = Counter(
+            _node_of(task) for replicas in services for task in replicas.tasks if is_desired(task)
+        )
         for node_id, account in accounts.items():
             counts = account.tasks_by_service.items()
             self._loads[node_id] += sum(count for service_id, count in counts if service_id not in known)
@@ -116,7 +118,9 @@ class Balance:
         if move is not None:
             reason = self._why_all_stay(replicas) or self._why_not_there(move)
             return self._stays(move, reason or "it has just been moved")
-        on_ready = (task for task in replicas.tasks if (each := self._account_of(task)) and each.is_ready)
+        on_ready = (
+            task for task in replicas.tasks if (account := self._account_of(task)) and account.is_ready
+        )
         fullest = max(on_ready, key=lambda task: self._loads[_node_of(task)], default=None)
         move = None if fullest is None else next(self._evening(replicas, fullest), None)
         if move is None:
@@ -125,6 +129,7 @@ class Balance:
         return self._stays(move, reason or "a move would spread its replicas less evenly")
 
     def _stays(self, move: Move, reason: str) -> str:
+        """Formats the message that a service stays on its node, with the reason."""
         return f"{move.task.service_name} stays on {self._view.hostname(move.task.node_id)}: {reason}"
 
     def _spreading(self, replicas: Replicas, tasks: Iterable[pb.Task]) -> Iterator[Move]:
@@ -137,7 +142,7 @@ class Balance:
             return (*(counts[place] for place in _places(replicas, account)), self._loads[account.id])
 
         placed = [(account, task) for task in tasks if (account := self._account_of(task))]
-        placed.sort(key=lambda each: (crowding(each[0]), each[1].slot))
+        placed.sort(key=lambda pair: (crowding(pair[0]), pair[1].slot))
         # Of the nodes that are alike in all preferences, only the fullest matters.
         sources = {_places(replicas, account)[-1][:-1]: task for account, task in placed}
         for target in sorted(self._ready, key=crowding) if sources else ():
@@ -163,6 +168,7 @@ class Balance:
         return tuple(0 if old == new else counts[old] - counts[new] - 1 for old, new in pairs)
 
     def _counts(self, replicas: Replicas) -> Counter[_Place]:
+        """Counts the service's tasks on each node, and in each group of its placement preferences."""
         accounts = filter(None, map(self._account_of, replicas.tasks))
         return Counter(place for account in accounts for place in _places(replicas, account))
 
@@ -184,6 +190,7 @@ class Balance:
         return ""
 
     def _why_all_stay(self, replicas: Replicas) -> str:
+        """Returns why no task of the service may be moved; empty if tasks may be. Cached for the pass."""
         if replicas.service.id not in self._reasons:
             reasons = (why_stays(self._view, replicas.service.spec, task) for task in replicas.tasks)
             self._reasons[replicas.service.id] = next(filter(None, reasons), "")
@@ -214,11 +221,12 @@ class Balance:
 
 
 def is_arriving(task: pb.Task) -> bool:
-    """Whether a move has made the task, and it has not been ready yet."""
+    """Whether the task was created by a rebalance, is still desired, and has not been ready yet."""
     return bool(task.moves_from) and is_desired_up(task) and is_starting(task)
 
 
 def _node_of(task: pb.Task) -> str:
+    """Returns the id of the task's node, or else of the node that a rebalance has chosen for it."""
     return task.node_id or task.moves_to
 
 
@@ -231,4 +239,6 @@ def _places(replicas: Replicas, account: NodeInfo) -> list[_Place]:
 def _has_address_of_node(task: pb.Task) -> bool:
     """Whether the task has a port in host mode, or is on a network of its node."""
     has_host_port = any(port.publish_mode == pb.PUBLISH_MODE_HOST for port in task.endpoint.ports)
-    return has_host_port or any(networks.is_node_local(each.network) for each in task.networks_attachments)
+    return has_host_port or any(
+        networks.is_node_local(attachment.network) for attachment in task.networks_attachments
+    )

@@ -17,7 +17,10 @@ from swarmlet.store.volumes import has_replicas, written_copies
 
 
 def required_node(view: Tables, task: pb.Task, name: str) -> str:
-    """The node with what the only replica has written to the folder, or is meant to read; else empty."""
+    """Returns the id of the node to which data in folder `name` binds a single replica; else empty.
+
+    That is data that the replica has written, or is meant to read.
+    """
     if task.one_off or has_replicas(view, task):
         return ""
     written = written_copies(view, name)
@@ -47,7 +50,11 @@ def preferred_node(view: Tables, task: pb.Task) -> str:
         return ""
     if has_replicas(view, task) and not task.one_off:
         # Replicas are spread, but first over the nodes on which the folder has data.
-        used = {each.node_id for each in view.tasks.find("service", task.service_id) if is_desired_up(each)}
+        used = {
+            replica.node_id
+            for replica in view.tasks.find("service", task.service_id)
+            if is_desired_up(replica)
+        }
         free = sorted(set(written) - used) if not last.node_id else []
         return free[task.slot - 1] if task.slot <= len(free) else last.node_id
     users = (user for name in names for user in view.tasks.find("local_volume", name) if is_desired_up(user))
@@ -85,5 +92,6 @@ def _inherits_task_files(task: pb.Task, old: pb.Task) -> bool:
 
 
 def _last_of_slot(view: Tables, task: pb.Task) -> pb.Task:
-    ran = (each for each in view.tasks.find("slot", slot_key(task)) if each.HasField("running_since"))
+    """Returns the newest task of the same slot that has run; an empty task if there is none."""
+    ran = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))
     return max(ran, key=age_order, default=pb.Task())

@@ -79,6 +79,7 @@ class MemoryRoom:
         return MemoryRank(left < nearly_full_bytes(node.total_bytes), has_oom_killed, max(0, step))
 
     def _expected_bytes(self, task: pb.Task) -> int:
+        """Returns the task's expected memory use, capped at its limit; 0 if unknown or a one-off task."""
         if not self._measured or task.one_off:
             return 0
         resources = task.spec.resources
@@ -86,7 +87,7 @@ class MemoryRoom:
         return min(size, resources.limits.memory_bytes or size)
 
     def _available_bytes(self, account: NodeInfo) -> float:
-        """Returns what is left once the node's new tasks have grown to their typical sizes."""
+        """Returns the node's free memory once its new tasks have typical sizes; infinite if unmeasured."""
         node = self._measured.of_node(self._view, account.id)
         if node is None:
             return math.inf
@@ -98,6 +99,8 @@ class MemoryRoom:
         return node.available_bytes - growth - booked
 
     def _check_for(self, task: pb.Task) -> Check:
+        """Returns the filter check that rejects nodes with clearly too little memory for the task."""
+
         def check(account: NodeInfo) -> Collection[str]:
             if self.fits(task, account):
                 return ()

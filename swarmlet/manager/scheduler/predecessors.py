@@ -19,7 +19,7 @@ from swarmlet.store.volumes import holders_of, ignores_claims, is_superseded, pl
 
 
 def predecessor_of(view: Tables, task: pb.Task) -> pb.Task | None:
-    """The task that uses a node until `task` starts, or has run for a moment; None if there is none."""
+    """Returns the task that the waiting `task` replaces, if that still occupies a node; else None."""
     if task.desired_state != pb.TASK_STATE_READY:
         return None
     if task.takes_place_of:
@@ -65,30 +65,37 @@ def previous_node(view: Tables, task: pb.Task) -> str:
         return ""
     if not task.spec.placement.sticky_volumes:
         return _prepared_on(view, task) or _written_on(view, task)
-    before = [t for t in view.tasks.find("slot", slot_key(task)) if t.id != task.id and t.node_id]
+    before = [
+        other for other in view.tasks.find("slot", slot_key(task)) if other.id != task.id and other.node_id
+    ]
     # A task that never ran has left nothing in the volumes.
-    last = max(before, key=lambda t: (t.HasField("running_since"), age_order(t)), default=None)
+    last = max(before, key=lambda other: (other.HasField("running_since"), age_order(other)), default=None)
     return last.node_id if last is not None else _prepared_on(view, task)
 
 
 def _written_on(view: Tables, task: pb.Task) -> str:
     """The node where the slot's last task had the same data, or else the only one with its volumes."""
-    places = {each.place for each in storages(task.spec)}
+    places = {storage.place for storage in storages(task.spec)}
     if not places or ignores_claims(placement_of(view, task)) or task.HasField("job_iteration"):
         return ""
     if _seeks_another_node(task) and predecessor_of(view, task) is not None:
         # With start-first, the user has chosen the requests over the data, and was warned.
         return ""
-    slot = (t for t in view.tasks.find("slot", slot_key(task)) if t.HasField("running_since"))
-    before = (t for t in slot if any(each.place in places for each in storages(t.spec)))
-    if (last := max(before, key=age_order, default=None)) is not None:
+    have_run = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))
+    with_same_data = (
+        other for other in have_run if any(storage.place in places for storage in storages(other.spec))
+    )
+    if (last := max(with_same_data, key=age_order, default=None)) is not None:
         return last.node_id
     service = view.services.get(task.service_id)
     is_alone = service is not None and service.spec.mode.replicated.replicas == task.slot == 1
     # Several replicas would all go to that node, and become second writers.
-    own = [name for name in written_names(task) if is_alone or name not in written_volumes(task.spec)]
+    own_volumes = [name for name in written_names(task) if is_alone or name not in written_volumes(task.spec)]
     holders = {
-        node.id for name in own for node in holders_of(view, name) if not is_superseded(view, name, node)
+        node.id
+        for name in own_volumes
+        for node in holders_of(view, name)
+        if not is_superseded(view, name, node)
     }
     return holders.pop() if len(holders) == 1 else ""
 

@@ -68,6 +68,7 @@ class Rebalancer:
         return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans one rebalancing pass over the requested services, or over all in automatic mode."""
         is_automatic = (view.cluster() or pb.Cluster()).spec.orchestration.rebalance
         plan = ReconcilePlan(requeue=now + POLL_INTERVAL if is_automatic else None)
         services = [
@@ -121,7 +122,7 @@ class _Pass:
 
     def _book_arriving(self) -> None:
         """Counts the successors that the scheduler has not placed yet on the nodes that they are to get."""
-        for task in filter(None, (self._view.tasks.get(each.id) for each in self._arriving)):
+        for task in filter(None, (self._view.tasks.get(arriving.id) for arriving in self._arriving)):
             if not task.node_id and (account := self._node_set.accounts.get(task.moves_to)):
                 self._node_set.booked.append(account.reserve(task))
 
@@ -140,7 +141,9 @@ class _Pass:
             return later
         requested = [replicas for replicas in services if replicas.is_requested]
         # A service with other replicas notices a move least.
-        requested.sort(key=lambda each: (len(each.tasks) == 1, each.is_moving, each.service.spec.name))
+        requested.sort(
+            key=lambda replicas: (len(replicas.tasks) == 1, replicas.is_moving, replicas.service.spec.name)
+        )
         return (yield from balance.evening_move(requested))
 
     def _takes_part(self, replicas: Replicas) -> Generator[Edit, None, bool]:
@@ -169,7 +172,7 @@ class _Pass:
         return False
 
     def _failed_successor(self, replicas: Replicas) -> pb.Task | None:
-        """Returns a task that has not come to run in the place of the one that it was to move."""
+        """Returns the new task of a move that has failed or timed out; None if there is none."""
         for task in replicas.successors:
             age = self._age_of(task)
             is_late = task.status.not_ready.is_overdue if awaits_ports(task) else age > MOVE_TIME_MAX
@@ -191,10 +194,12 @@ class _Pass:
             return " until all its replicas run"
         # A replica that runs will count soon, and one that is missing during a move may be the moved one.
         missing = self._beyond_budget(replicas.service)
-        return until(each for each in missing if each.is_stalled or not (each.is_running or self._arriving))
+        return until(
+            replica for replica in missing if replica.is_stalled or not (replica.is_running or self._arriving)
+        )
 
     def _beyond_budget(self, service: pb.Service) -> list[Missing]:
-        """Returns the missing replicas if the orchestrator would keep the old task of a move for them."""
+        """Returns the missing replicas if they exhaust the disruption budget, which would block a move."""
         budget = Budget(self._view, service, self._now)
         missing = budget.missing_besides([]) if budget.is_set else []
         return missing if len(missing) >= max(budget.limit, 1) else []
@@ -210,6 +215,7 @@ class _Pass:
 
 
 def _has_predecessor(view: Tables, successor: pb.Task) -> bool:
+    """Whether the task that a move replaces by `successor` is still running."""
     old = view.tasks.get(successor.moves_from)
     return old is not None and is_running(old)
 
@@ -229,6 +235,7 @@ def _describe_failure(view: Tables, successor: pb.Task) -> str:
 
 @edit
 def _move(tx: Transaction, planned: pb.Task, node_id: str, now: datetime) -> None:
+    """Starts a move to the node by creating the task's successor, unless slot or service are changing."""
     task = tx.get(pb.Task, planned.id)
     service = tx.get(pb.Service, planned.service_id)
     if task is None or service is None or not is_running(task) or service.update_status.state in UPDATING:
@@ -255,7 +262,7 @@ def _note(tx: Transaction, planned: pb.Service, result: pb.RebalanceResult) -> N
 
 @edit
 def _end(tx: Transaction, planned: pb.Service, result: pb.RebalanceResult) -> None:
-    """Clears the user's request, which is met as far as it can be."""
+    """Ends the user's rebalance request and stores its result, unless a newer request has come."""
     if (service := _still_requested(tx, planned)) is not None:
         with tx.edit(service) as changed:
             changed.ClearField("rebalance_asked")

@@ -68,7 +68,9 @@ class Scheduler:
         if isinstance(value, pb.Cluster):
             return (
                 [KEY]
-                if change.differs(lambda c: (c.spec.orchestration.pin_volumes, c.recovery.holds_tasks))
+                if change.differs(
+                    lambda cluster: (cluster.spec.orchestration.pin_volumes, cluster.recovery.holds_tasks)
+                )
                 else []
             )
         if isinstance(value, pb.Service):
@@ -88,8 +90,9 @@ class Scheduler:
         return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to assign every pending task to a node, or to store why the task has to wait."""
         plan = ReconcilePlan()
-        waiting = [t for t in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_desired_up(t)]
+        waiting = [task for task in view.tasks.find("state", pb.TASK_STATE_PENDING) if is_desired_up(task)]
         self._first_plan_at = self._first_plan_at or now
         if self._expects_reports and not is_over(self._first_plan_at + FIRST_REPORTS, FIRST_REPORTS, now):
             waiting = [task for task in waiting if not _awaits_reports(view, task, plan, now)]
@@ -113,6 +116,7 @@ class _Pass:
         return self.waits_until(ClockSteps(self.view).time_of(task, task.created_at) + duration, duration)
 
     def waits_until(self, until: datetime, duration: timedelta) -> bool:
+        """Whether a wait of `duration` that ends at `until` still lasts. If so, requeues the plan."""
         if is_over(until, duration, self.now):
             return False
         self.plan.requeue_at(until)
@@ -120,48 +124,53 @@ class _Pass:
 
 
 def _awaits_reports(view: Tables, task: pb.Task, plan: ReconcilePlan, now: datetime) -> bool:
-    """Whether the last leader found no room for the task. Without figures, a new one would find some."""
+    """Whether a task that lacked memory under the last leader waits for measurements. Requeues if so.
+
+    Without measurements, a new leader would find room on any node.
+    """
     if NO_ROOM not in task.status.err or not serving_slots(view, task.service_id):
         return False
     plan.requeue_at(now + RECHECK)
     return True
 
 
-def _place_all(p: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
+def _place_all(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     """Yields the edits that place the waiting tasks, and None where planning may pause.
 
     Changes to the nodes between two steps only make room, or are noticed by the edits.
     """
-    yield from p.node_set.refresh(p.view)
-    if (p.view.cluster() or pb.Cluster()).recovery.holds_tasks:
+    yield from context.node_set.refresh(context.view)
+    if (context.view.cluster() or pb.Cluster()).recovery.holds_tasks:
         cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_RESTORE)
         for task in (task for task in waiting if not task.one_off):
-            yield from _set_pending_reason(p, task, (WAITS_FOR_RESTORE, VOLUME), cause)
+            yield from _set_pending_reason(context, task, (WAITS_FOR_RESTORE, VOLUME), cause)
         waiting = [task for task in waiting if task.one_off]
     for group in _group_equivalent(waiting):
         others = []
-        for task in _with_inherited(p.view, group):
-            if (yield from _wait_for_absent(p, task)) or (yield from _place_moved(p, task)):
+        for task in _with_inherited(context.view, group):
+            if (yield from _wait_for_absent(context, task)) or (yield from _place_moved(context, task)):
                 continue
-            if not (yield from _place_with_volumes(p, task)):
+            if not (yield from _place_with_volumes(context, task)):
                 others.append(task)
-        optional = _may_wait_for_memory(p, others)
-        yield from _place(p, [task for task in others if task.id not in optional], FILTERS)
-        yield from _place(p, [task for task in others if task.id in optional], (*FILTERS, p.room.filter))
+        optional = _may_wait_for_memory(context, others)
+        yield from _place(context, [task for task in others if task.id not in optional], FILTERS)
+        yield from _place(
+            context, [task for task in others if task.id in optional], (*FILTERS, context.room.filter)
+        )
         yield None
 
 
-def _may_wait_for_memory(p: _Pass, group: list[pb.Task]) -> set[str]:
+def _may_wait_for_memory(context: _Pass, group: list[pb.Task]) -> set[str]:
     """Returns the ids of the tasks that had better wait than start on a node without room.
 
     That needs another replica that serves. A task that can take its predecessor's place never waits.
     """
-    if not group or group[0].node_id or not p.room.is_judged(group[0]):
+    if not group or group[0].node_id or not context.room.is_judged(group[0]):
         return set()
-    serving = serving_slots(p.view, group[0].service_id)
+    serving = serving_slots(context.view, group[0].service_id)
     optional = set()
     for task in group:
-        if in_place := _in_place(p.view, task, p.node_set):
+        if in_place := _in_place(context.view, task, context.node_set):
             in_place.account.release(in_place)
         elif serving - {task.slot}:
             optional.add(task.id)
@@ -169,7 +178,7 @@ def _may_wait_for_memory(p: _Pass, group: list[pb.Task]) -> set[str]:
 
 
 def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
-    """The tasks, each with its slot's unnamed volumes; none whose slot has one that awaits its claim."""
+    """Yields the tasks with their slots' unnamed volumes. Skips a task if such a volume awaits its claim."""
     for task in tasks:
         if not keeps_unnamed(view, task):
             yield task
@@ -180,7 +189,7 @@ def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
 
 
 def _left_its_node(change: ObjectChange) -> bool:
-    """Whether the task no longer uses what it used."""
+    """Whether the change ends a task's use of its node, or alters the desired state of such a task."""
     old = change.old
     new = change.new
     if not isinstance(old, pb.Task) or not is_occupying(old):
@@ -192,112 +201,117 @@ def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     """Groups the tasks that every filter treats alike; those with a node of their own come first."""
     groups: dict[object, list[pb.Task]] = {}
     for task in waiting:
-        own = task.id if task.one_off else ""
-        key = (not task.node_id, task.service_id, task.spec_version.index, task.node_id, own)
+        one_off_id = task.id if task.one_off else ""
+        key = (not task.node_id, task.service_id, task.spec_version.index, task.node_id, one_off_id)
         groups.setdefault(key, []).append(task)
     in_order = sorted(groups.items(), key=lambda item: str(item[0]))
-    return [sorted(tasks, key=lambda t: (t.slot, t.id)) for _, tasks in in_order]
+    return [sorted(tasks, key=lambda task: (task.slot, task.id)) for _, tasks in in_order]
 
 
-def _wait_for_absent(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
-    """Holds a stand-in back while the task that it stands in for is awaited; returns whether that is so."""
-    if waiting := why_held(p.view, task):
-        yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
+def _wait_for_absent(context: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
+    """Returns whether the task waits for a predecessor on a lost node. Yields the edit that says so."""
+    if reason := why_held(context.view, task):
+        yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
         return True
-    for absent in absent_tasks(p.view, task):
-        node = p.view.nodes.get(absent.node_id)
+    for absent in absent_tasks(context.view, task):
+        node = context.view.nodes.get(absent.node_id)
         if node is None:
             continue
         if node.status.state != pb.NODE_STATE_DOWN:
             # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
-            waiting = f"waits for {p.view.hostname(node.id)}, which is back, to report on the task before it"
-            yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
+            reason = (
+                f"waits for {context.view.hostname(node.id)}, which is back, to report on the task before it"
+            )
+            yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
             return True
-        until = awaited_until(p.view, absent, node)
+        until = awaited_until(context.view, absent, node)
         if until is None:
             continue
         # A bound task waits for its volume's node, or was sent to another one by a user.
-        binding = p.bindings.of(task)
+        binding = context.bindings.of(task)
         is_bound = bool(binding.node_id or binding.problem)
-        if not is_bound and p.waits_until(until, STAND_IN_DELAY):
-            waiting = (
-                f"waits for {p.view.hostname(node.id)}, which is down and may still run the task before it; "
-                f"after {STAND_IN_DELAY.total_seconds():.0f}s it starts elsewhere"
+        if not is_bound and context.waits_until(until, STAND_IN_DELAY):
+            reason = (
+                f"waits for {context.view.hostname(node.id)}, which is down and may still run the task "
+                f"before it; after {STAND_IN_DELAY.total_seconds():.0f}s it starts elsewhere"
             )
-            yield from _set_pending_reason(p, task, (waiting, NODE_DOWN))
+            yield from _set_pending_reason(context, task, (reason, NODE_DOWN))
             return True
     return False
 
 
-def _place_moved(p: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
+def _place_moved(context: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
     """Places the task on the node that a rebalance has chosen; False if there is none, or it fits no more."""
-    account = p.node_set.accounts.get(task.moves_to)
+    account = context.node_set.accounts.get(task.moves_to)
     if account is None or not Pipeline(task).passes(account):
         return False
-    binding = p.bindings.of(task)
+    binding = context.bindings.of(task)
     if binding.keys or binding.node_id or binding.problem or binding.lacks_share(account.node):
         # Data decides.
         return False
-    pipeline = Pipeline(task, [p.room.filter])
+    pipeline = Pipeline(task, [context.room.filter])
     if pipeline.passes(account):
-        yield _reserve(p, account.reserve(task), binding)
+        yield _reserve(context, account.reserve(task), binding)
     else:
         # On any other node the move would be pointless.
-        p.plan.requeue_at(p.now + RECHECK)
-        yield from _set_pending_reason(p, task, pipeline.explain())
+        context.plan.requeue_at(context.now + RECHECK)
+        yield from _set_pending_reason(context, task, pipeline.explain())
     return True
 
 
-def _place_with_volumes(p: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
+def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None, None, bool]:
     """Places the task on the node with its volumes, or lets it wait for them; False if any node will do."""
     if not has_mounts(task):
         return False
-    binding = p.bindings.of(task)
+    binding = context.bindings.of(task)
     yield None
-    if binding.is_new and p.waits(task, INVENTORY_DELAY):
+    if binding.is_new and context.waits(task, INVENTORY_DELAY):
         return True
     if binding.problem:
-        yield from _set_pending_reason(p, task, (binding.problem, VOLUME))
+        yield from _set_pending_reason(context, task, (binding.problem, VOLUME))
         return True
-    sticky_id = "" if binding.keys else previous_node(p.view, task)
-    home = p.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
+    sticky_id = "" if binding.keys else previous_node(context.view, task)
+    home = context.node_set.accounts.get(binding.node_id or binding.preferred_id or sticky_id)
     obstacle = binding.absence
     if home is not None and binding.lacks_share(home.node):
         obstacle = _without_share(binding, "the node")
     elif home is not None:
         obstacle = Pipeline(task).rejection_reason(home)
         if (
-            reservation := _in_place(p.view, task, p.node_set, home.node.id)
+            reservation := _in_place(context.view, task, context.node_set, home.node.id)
             if obstacle
-            else _in_place_if_no_room(p, home.reserve(task), home.id)
+            else _in_place_if_no_room(context, home.reserve(task), home.id)
         ):
-            yield _reserve(p, reservation, binding)
+            yield _reserve(context, reservation, binding)
             return True
-        if _will_have_capacity(p.view, task, home):
+        if _will_have_capacity(context.view, task, home):
             return True
     if binding.node_id:
-        cause = _awaits_data(p, task, binding, home, binding.awaited)
-        yield from _set_pending_reason(p, task, (f"{binding.waiting} ({obstacle})", VOLUME), cause)
+        cause = _awaits_data(context, task, binding, home, binding.awaited)
+        yield from _set_pending_reason(context, task, (f"{binding.waiting} ({obstacle})", VOLUME), cause)
         return True
     if home is None or not sticky_id or home.is_ready or not task.spec.placement.sticky_volumes:
         return False
-    placement = placement_of(p.view, task)
+    placement = placement_of(context.view, task)
     wait_ns = placement.sticky_wait_ns if placement.HasField("sticky_wait_ns") else STICKY_WAIT_NS
-    if not p.waits(task, nanoseconds(wait_ns)):
+    if not context.waits(task, nanoseconds(wait_ns)):
         return False
     waiting = (
-        f"waits for {p.view.hostname(sticky_id)}, which has its volume {', '.join(volume_names(task))} "
+        f"waits for {context.view.hostname(sticky_id)}, which has its volume {', '.join(volume_names(task))} "
         f"({obstacle}); after {format_duration(wait_ns)} it starts elsewhere without its data"
     )
-    cause = _awaits_data(p, task, binding, home, next(iter(volume_names(task)), ""))
-    yield from _set_pending_reason(p, task, (waiting, VOLUME), cause)
+    cause = _awaits_data(context, task, binding, home, next(iter(volume_names(task)), ""))
+    yield from _set_pending_reason(context, task, (waiting, VOLUME), cause)
     return True
 
 
-def _awaits_data(p: _Pass, task: pb.Task, binding: Binding, home: NodeInfo | None, data: str) -> pb.TaskCause:
+def _awaits_data(
+    context: _Pass, task: pb.Task, binding: Binding, home: NodeInfo | None, data: str
+) -> pb.TaskCause:
+    """Builds the cause for a task that waits for the node `home`, which has the volume or path `data`."""
     cause = pb.TaskCause(kind=pb.TASK_CAUSE_KIND_AWAITS_DATA, data=data)
     if home is not None and not binding.lacks_share(home.node) and is_inactive_for(task, home):
-        cause.inactive_node = p.view.hostname(home.node.id)
+        cause.inactive_node = context.view.hostname(home.node.id)
     return cause
 
 
@@ -307,13 +321,21 @@ def _will_have_capacity(view: Tables, task: pb.Task, home: NodeInfo) -> bool:
     When that has ended, the waiting tasks are planned again.
     """
     slot = view.tasks.find("slot", slot_key(task))
-    earlier = [t for t in slot if t.id != task.id and t.node_id == home.node.id and is_occupying(t)]
+    earlier = [
+        other
+        for other in slot
+        if other.id != task.id and other.node_id == home.node.id and is_occupying(other)
+    ]
     with home.without(earlier):
         return not all(map(is_desired_up, earlier)) and Pipeline(task).passes(home)
 
 
 def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "") -> Reservation | None:
-    """Books the task on its predecessor's node, in the predecessor's place; with `node_id`, only there."""
+    """Reserves the predecessor's resources for the task, which then starts after that has stopped.
+
+    Returns None without a predecessor, if the task is being moved or does not fit there, or if `node_id`
+    or the task names another node.
+    """
     old = predecessor_of(view, task)
     if old is None or task.moves_from or (node_id or task.node_id or old.node_id) != old.node_id:
         return None
@@ -324,119 +346,142 @@ def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "")
         return account.reserve(task, takes_place_of=old.id) if Pipeline(task).passes(account) else None
 
 
-def _in_place_if_no_room(p: _Pass, chosen: Reservation, node_id: str = "") -> Reservation:
-    """Prefers the place of the task's predecessor to a node on which the task clearly does not fit."""
+def _in_place_if_no_room(context: _Pass, chosen: Reservation, node_id: str = "") -> Reservation:
+    """Returns a reservation on the chosen node or, if that lacks memory, in the predecessor's place."""
     task, account = chosen.task, chosen.account
-    if task.desired_state != pb.TASK_STATE_READY or not p.room.is_judged(task):
+    if task.desired_state != pb.TASK_STATE_READY or not context.room.is_judged(task):
         return chosen
     account.release(chosen)
-    in_place = None if p.room.fits(task, account) else _in_place(p.view, task, p.node_set, node_id)
+    in_place = (
+        None if context.room.fits(task, account) else _in_place(context.view, task, context.node_set, node_id)
+    )
     return in_place or account.reserve(task)
 
 
-def _place(p: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> Iterator[Edit | None]:
+def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> Iterator[Edit | None]:
+    """Yields edits that assign each of the equivalent tasks to its best node, or store why none fits."""
     if not group:
         return
-    accounts = p.node_set.accounts
+    accounts = context.node_set.accounts
     preassigned = group[0].node_id
     if preassigned and preassigned not in accounts:
         # The orchestrator stops it when it learns that the node is gone.
         return
-    first = p.bindings.of(group[0])
-    taken = {node_id for key in first.keys for node_id in p.bindings.taken_nodes(key)}
+    first_binding = context.bindings.of(group[0])
+    taken = {node_id for key in first_binding.keys for node_id in context.bindings.taken_nodes(key)}
     candidates = (
-        [accounts[preassigned]] if preassigned else [a for i, a in accounts.items() if i not in taken]
+        [accounts[preassigned]]
+        if preassigned
+        else [account for node_id, account in accounts.items() if node_id not in taken]
     )
-    unmounted = {a.id for a in candidates if first.lacks_share(a.node)} if first.shared_paths else set()
+    unmounted = (
+        {account.id for account in candidates if first_binding.lacks_share(account.node)}
+        if first_binding.shared_paths
+        else set()
+    )
     candidates = [account for account in candidates if account.id not in unmounted]
     pipeline = Pipeline(group[0], filters)
-    replaced = replaced_on_nodes(p.view, group)
-    turns = yield from _turns(p, group[0])
-    memory_rank = partial(p.room.rank, group[0], replaced if group[0].takes_place_of else {})
+    replaced = replaced_on_nodes(context.view, group)
+    turns = yield from _turns(context, group[0])
+    memory_rank = partial(context.room.rank, group[0], replaced if group[0].takes_place_of else {})
     tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns, memory_rank)
-    yield from tree.grow(pipeline, p.now)
+    yield from tree.grow(pipeline, context.now)
     for task in group:
-        binding = p.bindings.of(task)
+        binding = context.bindings.of(task)
         if binding.node_id or binding.problem:
             # A task before it has just claimed the volume, which has the waiting tasks planned again.
             continue
         reservation = yield from tree.take(task, pipeline)
         if reservation is None:
-            reservation = _in_place(p.view, task, p.node_set)
+            reservation = _in_place(context.view, task, context.node_set)
         elif reservation.account.id in turns:
-            reservation = _in_place_instead(p, reservation, turns)
-        elif (predecessor_of(p.view, task) or task).node_id not in turns:
-            reservation = _in_place_if_no_room(p, reservation)
-        if reservation is None and p.room.has_refused:
-            p.plan.requeue_at(p.now + RECHECK)
+            reservation = _in_place_instead(context, reservation, turns)
+        elif (predecessor_of(context.view, task) or task).node_id not in turns:
+            reservation = _in_place_if_no_room(context, reservation)
+        if reservation is None and context.room.has_refused:
+            context.plan.requeue_at(context.now + RECHECK)
         if reservation is not None and reservation.account.id in unmounted:
             reservation.account.release(reservation)
             reservation = None
         if reservation is not None:
-            yield _reserve(p, reservation, binding)
+            yield _reserve(context, reservation, binding)
         elif unmounted:
-            hostnames = sorted(map(p.view.hostname, unmounted))
-            reason = _without_share(first, hostnames[0] if len(hostnames) == 1 else "every other node")
-            yield from _set_pending_reason(p, task, (f"{pipeline.explain()[0]}; {reason}", VOLUME))
+            hostnames = sorted(map(context.view.hostname, unmounted))
+            reason = _without_share(
+                first_binding, hostnames[0] if len(hostnames) == 1 else "every other node"
+            )
+            yield from _set_pending_reason(context, task, (f"{pipeline.explain()[0]}; {reason}", VOLUME))
         elif taken and not candidates:
             yield from _set_pending_reason(
-                p, task, ("no suitable node (each has the volume of another replica)", VOLUME)
+                context, task, ("no suitable node (each has the volume of another replica)", VOLUME)
             )
         else:
-            yield from _set_pending_reason(p, task, pipeline.explain())
+            yield from _set_pending_reason(context, task, pipeline.explain())
 
 
-def _turns(p: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int]]:
+def _turns(context: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int]]:
     """Returns the nodes that have rejected what the task asks for, numbered by when they last got a task."""
-    if task.node_id or not any(each.has_rejected(task.service_id) for each in p.node_set.accounts.values()):
+    if task.node_id or not any(
+        account.has_rejected(task.service_id) for account in context.node_set.accounts.values()
+    ):
         return {}
     rejections = Rejections(task.spec, task.endpoint.spec)
     turns: dict[str, int] = {}
-    tasks = sorted(p.view.tasks_of(task.service_id), key=lambda t: (t.created_at.seconds, t.created_at.nanos))
+    tasks = sorted(
+        context.view.tasks_of(task.service_id),
+        key=lambda other: (other.created_at.seconds, other.created_at.nanos),
+    )
     for number, other in enumerate(tasks, start=1):
         rejections.add(other)
         turns[other.node_id] = number
         if number % TASKS_AT_A_TIME == 0:
             yield
-    return {each.node_id: turns[each.node_id] for each in rejections}
+    return {rejected.node_id: turns[rejected.node_id] for rejected in rejections}
 
 
-def _in_place_instead(p: _Pass, chosen: Reservation, rejecting: Container[str]) -> Reservation:
-    """Prefers the place of the task's predecessor to the room on a node that has rejected such a task."""
-    old = predecessor_of(p.view, chosen.task)
-    in_place = None if old is None or old.node_id in rejecting else _in_place(p.view, chosen.task, p.node_set)
+def _in_place_instead(context: _Pass, chosen: Reservation, rejecting: Container[str]) -> Reservation:
+    """Swaps a reservation on a rejecting node for the predecessor's place, if possible; else keeps it."""
+    old = predecessor_of(context.view, chosen.task)
+    in_place = (
+        None
+        if old is None or old.node_id in rejecting
+        else _in_place(context.view, chosen.task, context.node_set)
+    )
     if in_place is not None:
         chosen.account.release(chosen)
     return in_place or chosen
 
 
 def _without_share(binding: Binding, who: str) -> str:
+    """Returns the message that the nodes named by `who` lack the task's shared file system."""
     return f"{who} has not mounted the shared file system with {', '.join(binding.shared_paths)}"
 
 
 def _set_pending_reason(
-    p: _Pass, task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None = None
+    context: _Pass, task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None = None
 ) -> Iterator[Edit]:
-    cause = storable(cause, p.view.feature_level)
+    """Yields an edit that stores why the task is pending, unless the task's status says so already."""
+    cause = storable(cause, context.view.feature_level)
     if not _is_explained(task, why, cause):
-        yield _explain(task, why, cause, p.now)
+        yield _explain(task, why, cause, context.now)
 
 
 def _is_explained(task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None) -> bool:
+    """Whether the task's status already has this cause, and the message and pending reason of `why`."""
     status = task.status
     stored = status.cause if status.HasField("cause") else None
     return (status.err, status.pending_reason) == why and stored == cause
 
 
-def _reserve(p: _Pass, reservation: Reservation, binding: Binding) -> Edit:
+def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Edit:
     """Notes the booking in the node set, and returns the edit that assigns the task."""
     node_id = reservation.account.node.id
-    p.node_set.booked.append(reservation)
-    p.bindings.plan(binding, node_id)
-    stops_first = reservation.takes_place_of or has_to_stop_first(p.view, reservation.task, node_id)
-    home_id = "" if binding.keys else previous_node(p.view, reservation.task)
-    left_on = p.view.hostname(home_id) if home_id not in ("", node_id) else ""
-    return _assign(reservation, stops_first, binding.keys, left_on, p.now)
+    context.node_set.booked.append(reservation)
+    context.bindings.plan(binding, node_id)
+    stops_first = reservation.takes_place_of or has_to_stop_first(context.view, reservation.task, node_id)
+    home_id = "" if binding.keys else previous_node(context.view, reservation.task)
+    left_on = context.view.hostname(home_id) if home_id not in ("", node_id) else ""
+    return _assign(reservation, stops_first, binding.keys, left_on, context.now)
 
 
 @edit
@@ -448,6 +493,7 @@ def _assign(
     left_volumes_on: str,
     now: datetime,
 ) -> None:
+    """Assigns the task to the reserved node and claims its volumes, unless the plan is outdated."""
     node = reservation.account.node
     task = tx.get(pb.Task, reservation.task.id)
     if task is None or task.status.state != pb.TASK_STATE_PENDING or not is_desired_up(task):
@@ -478,6 +524,7 @@ def _assign(
 def _explain(
     tx: Transaction, planned: pb.Task, why: tuple[str, str], cause: pb.TaskCause | None, now: datetime
 ) -> None:
+    """Stores in a pending task's status the cause, and the message and pending reason of `why`."""
     task = tx.get(pb.Task, planned.id)
     if task is None or task.status.state != pb.TASK_STATE_PENDING:
         return

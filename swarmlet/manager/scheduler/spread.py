@@ -47,7 +47,7 @@ class Branch:
         turns: dict[str, int],
         memory_rank: Callable[[NodeInfo], MemoryRank] = lambda _: MemoryRank(),
     ) -> None:
-        """Empty until `grow` has looked at the nodes.
+        """Builds the tree of the placement preferences. It offers no node until `grow` has ranked them.
 
         `replaced` are, by node, the tasks whose place the new ones take: no reason to avoid a node. `turns`
         has the nodes that have rejected what the task asks for, with a number that is lower for earlier ones.
@@ -85,7 +85,7 @@ class Branch:
         yield from self._drop_unfit(pipeline)
 
     def take(self, task: pb.Task, pipeline: Pipeline) -> Generator[None, None, Reservation | None]:
-        """Returns the best node that still passes, with the task booked on it; None when there is none."""
+        """Reserves the best node that passes the filters for the task; returns None if there is none."""
         for child in sorted(self._children, key=lambda child: (child._handicap(), child.tasks)):
             reservation = yield from child.take(task, pipeline)
             if reservation is not None:
@@ -110,6 +110,7 @@ class Branch:
                 yield
 
     def _rank(self, account: NodeInfo, failures: int) -> _Rank:
+        """Returns the node's sort key for the task; the node with the lowest key is chosen."""
         return (
             failures,
             self._turns.get(account.id, 0),
@@ -134,11 +135,12 @@ class Branch:
         return turn, is_impaired
 
     def _own_tasks(self, account: NodeInfo) -> int:
+        """Counts the service's tasks on the node, without the tasks that are being replaced."""
         count = account.tasks_by_service.get(self._service_id, 0)
         return count - self._replaced.get(account.id, 0)
 
 
 def spread_labels(task: pb.Task) -> list[str]:
     """The keys over which the service is spread, as in constraints. Earlier versions stored unknown ones."""
-    descriptors = (p.spread.spread_descriptor for p in task.spec.placement.preferences)
-    return [d for d in descriptors if node_fact(_ANY_NODE, d) is not None]
+    descriptors = (preference.spread.spread_descriptor for preference in task.spec.placement.preferences)
+    return [descriptor for descriptor in descriptors if node_fact(_ANY_NODE, descriptor) is not None]

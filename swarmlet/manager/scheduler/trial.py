@@ -50,7 +50,7 @@ async def try_placement(
 
 
 async def run_in_slices(steps: Iterable[None]) -> None:
-    """Takes all steps, and lets other work of the event loop run in between."""
+    """Exhausts the iterable, and regularly yields to the event loop between its steps."""
     clock = asyncio.get_running_loop().time
     paused_at = clock()
     for _ in steps:
@@ -72,7 +72,7 @@ class Trial:
         """By the id of a new task, that of the one that it replaces."""
 
     def put_service(self, spec: pb.ServiceSpec) -> pb.Service:
-        """Gives the spec to the service of its name, or to a new one."""
+        """Creates or updates the service with the spec's name in the trial's state, and returns it."""
         current = self.view.services.by_name(spec.name)
         service = pb.Service(id=next(self._ids) if current is None else current.id, spec=spec)
         service.spec_version.index = 1 if current is None else current.spec_version.index + 1
@@ -80,13 +80,13 @@ class Trial:
         return service
 
     def add_task(self, service: pb.Service, slot: Slot) -> str:
-        """Returns the id of a new task in a slot that has none."""
+        """Creates a pending task in an empty slot, and returns the task's id."""
         task = self._task(service, slot)
         self.view.tasks.put(task)
         return task.id
 
     def replace_task(self, service: pb.Service, old: pb.Task, order: pb.UpdateOrder.ValueType) -> str:
-        """Returns the id of a task that replaces `old`, as in an update with that order."""
+        """Creates a task that replaces `old`, as an update with that order would, and returns its id."""
         task = self._task(service, slot_of(old))
         if not is_occupying(old):
             self.end_task(old.id)
@@ -107,9 +107,9 @@ class Trial:
 
     def reconcile(self, controller: Controller, keys: Iterable[Key]) -> Iterator[None]:
         """Carries out the controller's plans for these keys, and for those that the plans name."""
-        left = list(keys)
-        seen = set(left)
-        for key in left:
+        queue = list(keys)
+        seen = set(queue)
+        for key in queue:
             plan = controller.plan(self.view, key, self._now)
             for edit in chain(plan.edits, plan.gradual):
                 if edit is not None:
@@ -118,7 +118,7 @@ class Trial:
                     self._apply(transaction)
                 yield
             others = [other for other in dict.fromkeys(plan.others) if other not in seen]
-            left += others
+            queue += others
             seen.update(others)
             yield
 
@@ -169,10 +169,13 @@ class _PlacementTrial(Trial):
         self.unplaced: dict[str, list[pb.UnplacedTasks]] = {}
 
     def run(self, objects: list[StoredObject]) -> Iterator[None]:
+        """Copies the objects, applies the requested specs, runs the scheduler, and fills `unplaced`."""
         yield from self._copy_state(objects)
         # Scheduled jobs run later, beside all the rest.
         for is_scheduled in (False, True):
-            specs = [s for s in self._request.specs if (schedule_of(s.mode) is not None) == is_scheduled]
+            specs = [
+                spec for spec in self._request.specs if (schedule_of(spec.mode) is not None) == is_scheduled
+            ]
             for spec in specs:
                 yield from self._change(spec)
             yield from self.schedule()
@@ -181,6 +184,7 @@ class _PlacementTrial(Trial):
                     yield from self._report(service)
 
     def _copy_state(self, objects: list[StoredObject]) -> Iterator[None]:
+        """Fills the trial's state with the objects and the requested networks, without irrelevant tasks."""
         removed = set(self._request.removed_service_ids)
         names = {spec.name for spec in self._request.specs}
         for value in objects:
@@ -220,10 +224,15 @@ class _PlacementTrial(Trial):
             yield
 
     def _report(self, service: pb.Service) -> Iterator[None]:
+        """Records in `unplaced` how many of the service's tasks have found no node, by reason."""
         tasks = list(filter(is_desired, self.view.tasks.find("service", service.id)))
-        reasons = Counter(t.status.err for t in tasks if t.status.state == pb.TASK_STATE_PENDING)
+        reasons = Counter(task.status.err for task in tasks if task.status.state == pb.TASK_STATE_PENDING)
         found = self.unplaced[service.spec.name]
-        found += (pb.UnplacedTasks(tasks=n, reason=reason) for reason, n in reasons.most_common() if reason)
+        found += (
+            pb.UnplacedTasks(tasks=number, reason=reason)
+            for reason, number in reasons.most_common()
+            if reason
+        )
         if is_global(service.spec.mode) and not slots_of(service.spec, self.view.nodes) and not tasks:
             pipeline = Pipeline(self._task(service, (0, "")))
             for node in self.view.nodes:

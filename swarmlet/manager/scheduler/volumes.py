@@ -76,6 +76,7 @@ class Binding:
     """What binds it to `node_id`."""
 
     def lacks_share(self, node: pb.Node) -> bool:
+        """Whether any of the task's shared paths is not on a shared file system of the node."""
         return not all(is_shared(node, path) for path in self.shared_paths)
 
 
@@ -126,6 +127,7 @@ class Bindings:
         return binding
 
     def plan(self, binding: Binding, node_id: str) -> None:
+        """Records that this pass puts the binding's volumes and folders on the node, for later tasks."""
         self._placed.update(dict.fromkeys(binding.folders, node_id))
         for key in binding.keys:
             self._planned.setdefault(key.name, {})[key.replica] = node_id
@@ -146,6 +148,7 @@ class Bindings:
         return next(filter(None, map(self._placed.get, folders)), "")
 
     def _shared_paths(self, task: pb.Task) -> list[str]:
+        """Returns the paths on a shared file system that a replica with pinned volumes writes to."""
         placement = placement_of(self._view, task)
         if not (task.slot and placement.pin_volumes) or self._view.feature_level < PATH_CLAIMS_LEVEL:
             return []
@@ -206,14 +209,14 @@ class Bindings:
             if len(view.volume_claims) >= CLAIMS_MAX:
                 raise _Undecided(f"cannot claim its path {key.name}: there are {CLAIMS_MAX} claims already")
             # Services that only read the path may have started first.
-            readers = (each for each in view.tasks.find("local_volume", key.name) if is_desired_up(each))
-            nodes = {each.node_id for each in readers if key.name not in written_paths(each)}
+            readers = (user for user in view.tasks.find("local_volume", key.name) if is_desired_up(user))
+            nodes = {reader.node_id for reader in readers if key.name not in written_paths(reader)}
             nodes -= {"", *self.taken_nodes(key)}
             binding.preferred_id = binding.preferred_id or min(nodes, default="")
         return location.node_id
 
     def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
-        """Returns the result of `_locate`, cached for all tasks of a service that share the volume."""
+        """Returns the id of the node with an unclaimed volume's data: `_locate`, cached by service."""
         if (key, task.service_id) not in self._located:
             try:
                 self._located[key, task.service_id] = self._locate(key, task, released_id)
@@ -273,6 +276,7 @@ class Bindings:
 
     @cached_property
     def _unknown(self) -> list[pb.Node]:
+        """The Docker nodes whose inventory of volumes is incomplete."""
         return [
             node
             for node in self._view.nodes
@@ -296,9 +300,10 @@ def claim_all(tx: Transaction, keys: list[VolumeKey], node: pb.Node, task: pb.Ta
 
 
 def _apart(view: Tables, one: tuple[VolumeKey, str], other: tuple[VolumeKey, str]) -> str:
-    """Why a task cannot run whose data is on two nodes, and what the user can do. Each is with its node's id.
+    """Returns the message for a task whose data is on two nodes, with the remedy.
 
-    That is the usual state after a host was lost and the first of two volumes was restored.
+    `one` and `other` are each a volume or path with its node's id.
+    Data on two nodes is usual after a host was lost and the first of two volumes was restored.
     """
 
     def is_down(node_id: str) -> bool:
@@ -312,15 +317,15 @@ def _apart(view: Tables, one: tuple[VolumeKey, str], other: tuple[VolumeKey, str
     text = (
         f"its {describe_claimed(stays.name)} is on {home}, but its {describe_claimed(key.name)} is on {away}"
     )
-    way = way_off_node(view, key, node_id, home)
+    remedy = way_off_node(view, key, node_id, home)
     if not is_down(node_id):
-        return f"{text}: {way}"
+        return f"{text}: {remedy}"
     release = f'"swarmlet volume release {volume_argument(key)}" starts without it'
-    return f"{text}, which is down: {way}; or {release}"
+    return f"{text}, which is down: {remedy}; or {release}"
 
 
 def _after_removal(view: Tables, key: VolumeKey, hostname: str) -> str:
-    """What is left to a task whose volume was on a node that has been removed."""
+    """Returns the advice to append to the message of a task whose data was on a removed node."""
     is_apart = any(claim.spec.replica != SHARED for claim in view.volume_claims.find("name", key.name))
     arguments = f"--replica {key.replica} {key.name}" if is_apart else key.name
     release = f'"swarmlet volume release {arguments}" starts without the data'
@@ -335,7 +340,7 @@ def _after_removal(view: Tables, key: VolumeKey, hostname: str) -> str:
 
 
 def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:
-    """Why a task does not start on the node's copy, and what the user can do."""
+    """Returns the message for a task that waits because the node's copy of its volume is superseded."""
     hostname = view.hostname(node.id)
     mark = marks_of(view, key.name, node)[0]
     claim = claim_of(view, key)
@@ -349,6 +354,7 @@ def _superseded(view: Tables, key: VolumeKey, node: pb.Node) -> str:
 
 
 def _hostnames(nodes: list[pb.Node]) -> str:
+    """Formats the nodes' hostnames as "a, b and c", and shortens a long list."""
     names = sorted(node.description.hostname or node.id for node in nodes)
     if len(names) > _NAMES_MAX:
         names[_NAMES_MAX:] = [f"{len(names) - _NAMES_MAX} more"]
