@@ -126,7 +126,8 @@ class Budget:
         if missing_successor.is_running:
             awaited = [missing_successor]
         elif self.limit:
-            awaited = sorted(others, key=lambda missing: missing.is_stalled)[: len(others) - self.limit + 1]
+            stalled_last = sorted(others, key=lambda missing: missing.is_stalled)
+            awaited = stalled_last[: len(others) - self.limit + 1]
         else:
             awaited = []
         return pb.BudgetWait(

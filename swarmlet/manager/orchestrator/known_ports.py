@@ -67,7 +67,8 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         yield _store_known(service, known)
         return
     expected = expected_ports(service, service.spec.endpoint_spec)
-    for task in current + outdated if expected.is_disabled else current:
+    tasks_to_update = current + outdated if expected.is_disabled else current
+    for task in tasks_to_update:
         yield _store_expected(task.id, expected) if task.expected_ports != expected else None
 
 

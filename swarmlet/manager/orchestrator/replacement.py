@@ -37,7 +37,9 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
         moving = next((other for other in slot.current if task.moves_from == other.id), None)
         if moving is not None:
             is_moved = context.is_healthy(task) and not context.is_updating
-            return (task, moving if context.is_up(moving) else None) if is_moved else (moving, None)
+            if not is_moved:
+                return moving, None
+            return task, (moving if context.is_up(moving) else None)
     new, *others = slot.current or slot.outdated
     replaced = slot.outdated if slot.current else []
     serving = [task for task in replaced if context.is_up(task)]

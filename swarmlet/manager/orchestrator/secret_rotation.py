@@ -48,7 +48,8 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
     # Those that the old data no longer lets run come first.
     waiting.sort(key=lambda slot: context.is_up(slot.outdated[0]))
     allowed = (slot for slot in waiting if context.budget.allows(slot.outdated[0]))
-    for slot in islice(allowed, max((context.update_config.parallelism or len(slots)) - busy, 0)):
+    parallelism = context.update_config.parallelism or len(slots)
+    for slot in islice(allowed, max(parallelism - busy, 0)):
         stable = numbered_model(context.service.gate.stable, context.service, slot.tasks)
         plan.edits.append(replace(context, slot.outdated[0], like=stable))
     if not waiting and not busy:

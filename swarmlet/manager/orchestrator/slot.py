@@ -102,18 +102,11 @@ def _start_when_due(
     if len(predecessors) == 1 and _has_overlapped(context, task, predecessors[0], slot):
         # The old task may have a grace period of hours.
         predecessors = []
-    until = max(
-        (
-            deadline
-            for old in predecessors
-            if old is not beside and (deadline := waits_until(context, task, old))
-        ),
-        default=None,
-    )
+    deadlines = (waits_until(context, task, old) for old in predecessors if old is not beside)
+    until = max((deadline for deadline in deadlines if deadline), default=None)
     if until is None:
-        plan.edits.append(
-            start_prepared(task.id, next((service.spec.name for service in context.missing_services), ""))
-        )
+        missing_service = next((service.spec.name for service in context.missing_services), "")
+        plan.edits.append(start_prepared(task.id, missing_service))
     else:
         plan.requeue_at(until)
 

@@ -176,9 +176,8 @@ def _complete_image(task: pb.Task, service: pb.Service) -> None:
     container = task.spec.container_spec
     present, previous = (spec.task_template.container_spec for spec in (service.spec, service.previous_spec))
     # The login of the task that this one is like may have expired.
-    if login := next(
-        (candidate.pull_auth for candidate in (present, previous) if candidate.image == container.image), b""
-    ):
+    logins = (candidate.pull_auth for candidate in (present, previous) if candidate.image == container.image)
+    if login := next(logins, b""):
         container.pull_auth = login
     task.rollback_image = "" if previous.image == container.image else previous.image
 

@@ -105,7 +105,10 @@ class Balance:
         counts_of = cache(self._counts)
         for source in reversed(self._ready):
             for replicas, task in by_node.get(source.id, ()):
-                for move in () if self._why_bound(replicas, task) else self._evening(replicas, task):
+                moves: Iterable[Move] = (
+                    () if self._why_bound(replicas, task) else self._evening(replicas, task)
+                )
+                for move in moves:
                     if self._keeps_spread(move, counts_of(replicas)) and not self._why_not_there(move):
                         return move
                     yield None
@@ -148,7 +151,8 @@ class Balance:
         for target in sorted(self._ready, key=crowding) if sources else ():
             moves = [Move(replicas, task, target) for task in sources.values()]
             best = max(moves, key=lambda move: self._gain(move, counts))
-            if next(filter(None, self._gain(best, counts)), 0) > 0:
+            deciding_gain = next(filter(None, self._gain(best, counts)), 0)
+            if deciding_gain > 0:
                 yield best
 
     def _evening(self, replicas: Replicas, task: pb.Task) -> Iterator[Move]:

@@ -66,13 +66,10 @@ class Scheduler:
         if isinstance(value, (pb.Node, pb.VolumeClaim)):
             return [KEY]
         if isinstance(value, pb.Cluster):
-            return (
-                [KEY]
-                if change.differs(
-                    lambda cluster: (cluster.spec.orchestration.pin_volumes, cluster.recovery.holds_tasks)
-                )
-                else []
+            affects_placement = change.differs(
+                lambda cluster: (cluster.spec.orchestration.pin_volumes, cluster.recovery.holds_tasks)
             )
+            return [KEY] if affects_placement else []
         if isinstance(value, pb.Service):
             # Waiting tasks follow the placement that the service has now.
             is_repinned = change.differs(lambda service: service.spec.task_template.placement.pin_volumes)
@@ -277,11 +274,11 @@ def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None,
         obstacle = _without_share(binding, "the node")
     elif home is not None:
         obstacle = Pipeline(task).rejection_reason(home)
-        if (
-            reservation := _in_place(context.view, task, context.node_set, home.node.id)
-            if obstacle
-            else _in_place_if_no_room(context, home.reserve(task), home.id)
-        ):
+        if obstacle:
+            reservation = _in_place(context.view, task, context.node_set, home.node.id)
+        else:
+            reservation = _in_place_if_no_room(context, home.reserve(task), home.id)
+        if reservation:
             yield _reserve(context, reservation, binding)
             return True
         if _will_have_capacity(context.view, task, home):
@@ -348,7 +345,8 @@ def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "")
 
 def _in_place_if_no_room(context: _Pass, chosen: Reservation, node_id: str = "") -> Reservation:
     """Returns a reservation on the chosen node or, if that lacks memory, in the predecessor's place."""
-    task, account = chosen.task, chosen.account
+    task = chosen.task
+    account = chosen.account
     if task.desired_state != pb.TASK_STATE_READY or not context.room.is_judged(task):
         return chosen
     account.release(chosen)
@@ -369,11 +367,10 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
         return
     first_binding = context.bindings.of(group[0])
     taken = {node_id for key in first_binding.keys for node_id in context.bindings.taken_nodes(key)}
-    candidates = (
-        [accounts[preassigned]]
-        if preassigned
-        else [account for node_id, account in accounts.items() if node_id not in taken]
-    )
+    if preassigned:
+        candidates = [accounts[preassigned]]
+    else:
+        candidates = [account for node_id, account in accounts.items() if node_id not in taken]
     unmounted = (
         {account.id for account in candidates if first_binding.lacks_share(account.node)}
         if first_binding.shared_paths
