@@ -142,7 +142,7 @@ class Agent:
         """The loop's time since when there has been no session; None while there is one, or before `run`."""
 
     async def run(self) -> None:
-        """Works until `stop` or cancellation; tasks go on running afterwards.
+        """Runs the node's tasks and its session until `stop` or cancellation; the tasks keep running.
 
         Raises NotFound if this node is not, or no longer, part of the swarm, and AlreadyExists if this
         server is a copy of the node's; its tasks run until `remove_all_tasks`.
@@ -194,7 +194,9 @@ class Agent:
     def is_idle(self) -> bool:
         """Whether every task here has ended, and the managers know that."""
         machines = self._worker.machines()
-        return self._reporter.is_confirmed and all(m.has_ended and not m.is_stopping for m in machines)
+        return self._reporter.is_confirmed and all(
+            machine.has_ended and not machine.is_stopping for machine in machines
+        )
 
     def announce(self, departure: pb.Departure) -> None:
         """Tells the managers why this agent is about to stop, in this session and all later ones."""
@@ -245,7 +247,7 @@ class Agent:
     # ---- sessions
 
     async def _start_worker(self) -> None:
-        """Waits for the runtime, however long that takes."""
+        """Starts the worker, which adopts earlier tasks. Retries until the runtime responds."""
         while True:
             try:
                 description = await self._readiness.describe()
@@ -260,6 +262,7 @@ class Agent:
             await asyncio.sleep(RUNTIME_RETRY_SECONDS)
 
     async def _keep_session(self) -> None:
+        """Holds a session with the leader, and reconnects with backoff whenever it ends."""
         backoff = Backoff(BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX)
         was_redirected = False
         while True:
@@ -331,6 +334,7 @@ class Agent:
                 work.result()
 
     async def _receive(self, session: LinkSession, messages: AsyncIterator[pb.ManagerMessage]) -> None:
+        """Dispatches the manager's messages. Raises Unavailable when they end or time out."""
         publisher = LogPublisher(self._node_id, self._link, self._worker, self._runtime)
         examinations = NetworkDiagnostics(
             self._link, self._network, self._worker, now=self._now, address=self._known_address
@@ -386,6 +390,7 @@ class Agent:
                 await self._remember(tables)
 
     async def _remember(self, tables: TableMemory) -> None:
+        """Saves the newest endpoint table to disk."""
         self._table_changed.clear()
         table = self._reachability.table
         if table is None:
@@ -406,7 +411,7 @@ class Agent:
             log.warning("cannot apply the last known endpoint table", error=str(error))
 
     async def _reroute(self, table: EndpointTable) -> None:
-        """Applies a table in which other nodes are unreachable than in the one before."""
+        """Updates routers and networks after the set of unreachable nodes has changed."""
         self._worker.routers.reroute(table)
         self._table_changed.set()
         # The network repeats by itself what the kernel refuses.
@@ -463,6 +468,7 @@ class Agent:
         await self._memory.send_reports(lambda report: session.send(pb.AgentMessage(memory=report)))
 
     async def _send_descriptions(self, session: LinkSession) -> None:
+        """Rebuilds the node's description periodically or on demand, and sends it if it changed."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(
@@ -501,6 +507,7 @@ class Agent:
         self._description = description
 
     def _take_session_info(self, info: pb.SessionInfo) -> None:
+        """Applies the leader's settings, such as the heartbeat period, and calls `on_session`."""
         self._known_address = info.node.status.addr
         if info.node.status.returned_at != self._worker.returned_at:
             self._reachability.note_own_return()

@@ -20,7 +20,7 @@ class ClockReports:
         self._reported_at = 0.0
 
     def report(self) -> Timestamp:
-        """Returns the time, to be sent at once."""
+        """Returns the current time, and records it as reported. Send it at once."""
         self._shown_seconds = self._now().timestamp()
         self._reported_at = asyncio.get_running_loop().time()
         return Timestamp(seconds=round(self._shown_seconds))

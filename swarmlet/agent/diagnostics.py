@@ -48,19 +48,23 @@ class NetworkDiagnostics:
         self._of_networks, self._of_ports = TaskSet(), TaskSet()
 
     def begin(self, examination: pb.NetworkExamination) -> None:
-        """Examines and reports in the background. With too many at once, logs a warning and does nothing."""
-        under_way, most = self._of_networks, AT_ONCE_MAX
+        """Starts a network diagnosis in the background, which reports to the manager.
+
+        If too many are running, logs a warning and does nothing.
+        """
+        running, limit = self._of_networks, AT_ONCE_MAX
         if examination.service_id and not examination.network_ids:
-            under_way, most = self._of_ports, OF_PORTS_AT_ONCE_MAX
-        if len(under_way.tasks) >= most:
+            running, limit = self._of_ports, OF_PORTS_AT_ONCE_MAX
+        if len(running.tasks) >= limit:
             log.warning("refused to examine the networks: too many examinations at once")
             return
-        under_way.begin(self._diagnose(examination))
+        running.begin(self._diagnose(examination))
 
     async def close(self) -> None:
         await cancel(*self._of_networks.tasks, *self._of_ports.tasks)
 
     async def _diagnose(self, examination: pb.NetworkExamination) -> None:
+        """Runs the diagnosis, and sends its report to the manager."""
         began = self._now()
         if examination.service_id:
             # Commands that wait for a service take the report to mean that its routes work here.
@@ -77,6 +81,7 @@ class NetworkDiagnostics:
             log.debug("report of the networks not delivered", error=str(error))
 
     async def _seen(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        """Probes the node's networks and ports. Failures become errors in the returned report."""
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 report = await self._network.diagnose(examination)

@@ -13,7 +13,10 @@ ERROR_BYTES_MAX = 300
 
 
 async def pipe_dump(worker: Worker, source: pb.ExecCall, restic: Execution) -> None:
-    """Writes frames to restic; the last one says whether the command has succeeded."""
+    """Runs the backup command in its task, and streams the output to restic as frames.
+
+    The last frame says whether the command has succeeded.
+    """
     try:
         machine = worker.machine(source.task_id)
         if machine is None:
@@ -41,8 +44,8 @@ async def _copy(command: Execution, restic: Execution) -> bytes:
             await restic.write(frames.frame(pending))
             pending.clear()
     if exit_code := await command.exit_code():
-        said = errors.decode(errors="replace").strip() or "it gave no reason"
-        return frames.failure(f"the backup command exited with status {exit_code}: {said}")
+        reason = errors.decode(errors="replace").strip() or "it gave no reason"
+        return frames.failure(f"the backup command exited with status {exit_code}: {reason}")
     if is_empty:
         return frames.failure("the backup command printed nothing: it must write the dump to its output")
     return frames.frame(pending) + frames.END

@@ -57,6 +57,7 @@ class GrpcSession:
         return self.channel.get_state() is _State.READY
 
     def begin(self) -> None:
+        """Starts a new Session call on the channel."""
         stub: Any = dispatcher_pb2_grpc.DispatcherStub(self.channel)
         self._call = stub.Session()
 
@@ -92,7 +93,7 @@ class GrpcSession:
             raise Unavailable(SESSION_ENDED) from None
 
     async def _end(self) -> SwarmletError:
-        """Why the call is over, for a write that came after its end."""
+        """Returns the error with which the call has ended, for a write that came too late."""
         if not self._call.done():
             return Unavailable(SESSION_ENDED)
         return _error_of(

@@ -65,6 +65,7 @@ class LogPublisher:
         await cancel(*self._readers.values())
 
     async def _publish(self, subscription: pb.LogSubscription) -> None:
+        """Streams the logs of the subscription's tasks to the manager."""
         lines: _Lines = asyncio.Queue(QUEUE_LINES_MAX)
         reading = asyncio.create_task(self._read_all(subscription, lines))
         pinging = asyncio.create_task(self._report_hang(subscription.options, lines))
@@ -77,7 +78,7 @@ class LogPublisher:
             await cancel(reading, pinging)
 
     async def _report_hang(self, options: pb.LogOptions, lines: _Lines) -> None:
-        """Says so if the runtime stops responding. Without follow, that ends the subscription."""
+        """Queues an error if the runtime stops responding. Without follow, also ends the stream."""
         try:
             while True:
                 # A runtime that is not running makes the reads fail, with a better reason.
@@ -90,6 +91,7 @@ class LogPublisher:
             await lines.put(None)
 
     async def _read_all(self, subscription: pb.LogSubscription, lines: _Lines) -> None:
+        """Queues the log lines of all selected tasks concurrently, and then None."""
         options = subscription.options
         caught_up = {task_id: asyncio.Event() for task_id in subscription.selector.task_ids}
 
@@ -104,7 +106,10 @@ class LogPublisher:
     async def _read(
         self, task_id: str, options: pb.LogOptions, lines: _Lines, caught_up: asyncio.Event
     ) -> None:
-        """With follow, sets `caught_up` once the task's existing lines are in the queue."""
+        """Queues the log lines of one task, or the reason why they cannot be read.
+
+        With follow, sets `caught_up` once the task's existing lines are in the queue.
+        """
         machine = await self._worker.assigned(task_id)
         if machine is None:
             await lines.put(f"task {task_id} is not on the node any more")
@@ -129,7 +134,7 @@ class LogPublisher:
 
 
 async def _batches(subscription: pb.LogSubscription, lines: _Lines) -> AsyncIterator[pb.LogBatch]:
-    """Sends what there is without waiting for more; an error is the last thing in its batch.
+    """Yields the queued lines in batches, without waiting to fill one. An error ends its batch.
 
     The first is empty: it tells the manager whose lines are missing if the connection breaks.
     """
@@ -157,7 +162,7 @@ async def _batches(subscription: pb.LogSubscription, lines: _Lines) -> AsyncIter
 
 
 async def _last_existing(controller: TaskController, options: pb.LogOptions) -> LogRecord | None:
-    """The newest line that a reader with these options gets before any new one."""
+    """Returns the newest existing log line that the options select, if any."""
     if options.tail == 0:
         return None
     request = pb.LogOptions()
@@ -169,11 +174,13 @@ async def _last_existing(controller: TaskController, options: pb.LogOptions) -> 
 
 
 def _has_reached(record: LogRecord, last: LogRecord) -> bool:
+    """Whether `record` is the line `last`, or a later one."""
     # Several lines can have the same time.
     return record.timestamp > last.timestamp or (record.timestamp, record.data) == (last.timestamp, last.data)
 
 
 async def _mark_end_of_history(caught_up: Iterable[asyncio.Event], lines: _Lines) -> None:
+    """Queues the end-of-history marker once all tasks' existing lines are queued."""
     for event in caught_up:
         await event.wait()
     await lines.put(_EndOfHistory())

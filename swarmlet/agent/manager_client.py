@@ -134,7 +134,7 @@ class ManagerClient:
 
     @property
     def transport(self) -> str:
-        """What carries the present session, for users; empty between sessions."""
+        """The current session's transport, "grpc" or "stream"; empty between sessions."""
         if self._session is None:
             return ""
         return "stream" if isinstance(self._session, StreamSession) else "grpc"
@@ -174,6 +174,8 @@ class ManagerClient:
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
+        """Streams the responses to a manager's request, and passes the caller's input to `take`."""
+
         async def listen() -> None:
             async for message in call:
                 await take(message)
@@ -193,7 +195,7 @@ class ManagerClient:
         address = await self._address_for_calls()
         now = asyncio.get_running_loop().time()
         if not self._channels or now - self._channel_made_at > CHANNEL_SECONDS_MAX:
-            for unused in [each for each, calls in self._channels.items() if not calls]:
+            for unused in [old_channel for old_channel, calls in self._channels.items() if not calls]:
                 del self._channels[unused]
                 self._closing.begin(unused.close(None))
             self._channels[self._channel(address)] = 0
@@ -310,6 +312,7 @@ class ManagerClient:
                 self._standby.put(address, connection)
 
     def _begin_fallback(self) -> None:
+        """Logs that the session is relayed, and redials the leader unless its link is flapping."""
         log.warning(
             "the leader has not answered; another manager relays this node's session",
             leader=self._leader,
@@ -343,14 +346,17 @@ class ManagerClient:
         return session
 
     def _is_wanted(self, connection: _Connection) -> bool:
+        """Whether the connection has the transport that the next session is to use."""
         return isinstance(connection, StreamSession) == self._uses_stream
 
     def _use_stream(self, uses_stream: bool) -> None:
+        """Selects the transport of future sessions. A change closes the standby connections."""
         if uses_stream != self._uses_stream:
             self._uses_stream = uses_stream
             self._standby.close()
 
     async def _connect_ahead(self, address: str) -> _Connection | None:
+        """Opens a standby connection; None if the selected transport is unavailable or has changed."""
         connection = await (self._connect_stream if self._uses_stream else self._connect_grpc)(address)
         if connection is not None and not self._is_wanted(connection):
             # The transport has changed meanwhile.
@@ -411,6 +417,7 @@ class ManagerClient:
         return () if self._leader else self._addresses
 
     def _choose(self) -> str:
+        """Returns the manager address to try next: the leader if known, else a random untried one."""
         hint, self._leader_hint = self._leader_hint, ""
         # Passed over once only: it may be the leader again.
         failed, self._failed_last = self._failed_last, ""
@@ -419,6 +426,7 @@ class ManagerClient:
         return address
 
     def _choose_untried(self, failed: str) -> str:
+        """Returns a random manager address not tried in this round, avoiding `failed` if possible."""
         # All managers that the last session named may have been replaced since.
         known = list(dict.fromkeys((*self._addresses, *self._known_otherwise())))
         if not known:
@@ -429,6 +437,7 @@ class ManagerClient:
         return self._rng.choice([address for address in others if address not in self._tried])
 
     def _learn(self, info: pb.SessionInfo) -> None:
+        """Updates the known leader, managers and transport. Raises StreamRequired."""
         self._learn_route(info)
         addresses = sorted(manager.address for manager in info.managers if manager.address)
         if addresses and addresses != sorted(self._addresses):
@@ -443,6 +452,7 @@ class ManagerClient:
             raise StreamRequired("the leader expects sessions on the stream")
 
     def _learn_route(self, info: pb.SessionInfo) -> None:
+        """Records whether the session is relayed, the heartbeat period, and if the swarm is small."""
         was_fallback = self._is_fallback
         self._leader = info.leader_address
         self._tried.clear()
@@ -471,7 +481,7 @@ class _Standby:
         """By the managers' addresses."""
 
     def take(self, address: str) -> _Connection | None:
-        """A connection on which a session can begin; None if there is none."""
+        """Removes and returns the open standby connection to `address`, if there is one."""
         connection = self._connections.pop(address, None)
         if connection is not None and not connection.is_open:
             connection.abort()
@@ -503,6 +513,7 @@ class _Standby:
                 await self.add(self._rng.choice(missing))
 
     async def add(self, address: str) -> None:
+        """Opens a standby connection to `address`; ignores an unreachable manager."""
         try:
             connection = await self._connect(address)
         except SwarmletError:

@@ -74,11 +74,13 @@ class MemoryMonitor:
             await self._has_report.wait()
 
     def describe(self, description: pb.NodeDescription) -> None:
+        """Sets or clears `memory_pressure` in the description."""
         description.ClearField("memory_pressure")
         if self._pressure is not None:
             description.memory_pressure.CopyFrom(self._pressure)
 
     def _update_report(self, sample: MemorySample) -> None:
+        """Adds the sample to the tasks' history, and publishes a report if usage changed enough."""
         report = pb.MemoryReport(total_bytes=sample.total_bytes, available_bytes=sample.available_bytes)
         before, self._history = self._history, {}
         for task_id, used in sorted(sample.tasks.items())[:TASKS_MAX]:
@@ -93,6 +95,7 @@ class MemoryMonitor:
             self._has_report.set()
 
     def _update_pressure(self, sample: MemorySample) -> None:
+        """Sets or clears the node's memory pressure, with hysteresis, and signals a change."""
         now = asyncio.get_running_loop().time()
         threshold = nearly_full_bytes(sample.total_bytes)
         if sample.available_bytes < threshold:
@@ -118,6 +121,7 @@ class MemoryMonitor:
         return growth > new.total_bytes / 10 and now - self._described_at >= PRESSURE_HOLD_SECONDS
 
     def _pressure_of(self, sample: MemorySample) -> pb.MemoryPressure:
+        """Returns the node's memory figures together with its largest tasks."""
         pressure = pb.MemoryPressure(total_bytes=sample.total_bytes, available_bytes=sample.available_bytes)
         for task_id in heapq.nlargest(LARGEST_TASKS, sample.tasks, key=sample.tasks.__getitem__):
             if (machine := self._worker.machine(task_id)) is not None:
@@ -126,6 +130,7 @@ class MemoryMonitor:
         return pressure
 
     def _report_kills(self) -> None:
+        """Reports new OOM kills in the statuses of their tasks, at a limited rate."""
         for machine in self._worker.machines():
             container = None if machine.has_ended else machine.controller.container_status()
             reported = machine.status.container_status.oom_kills
@@ -138,7 +143,7 @@ class MemoryMonitor:
 
 
 def _differs(old: pb.MemoryReport, new: pb.MemoryReport) -> bool:
-    """Whether the leader needs the new report."""
+    """Whether the tasks or their memory use have changed enough to send the leader a new report."""
     if old.total_bytes != new.total_bytes or len(old.tasks) != len(new.tasks):
         return True
     step = REPORT_STEP_SHARE * new.total_bytes

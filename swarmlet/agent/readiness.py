@@ -37,7 +37,7 @@ class NotReady(Unavailable):
 
 
 class Readiness:
-    """Call `close` at the end."""
+    """Tracks whether the node's runtime responds. Call `close` at the end."""
 
     def __init__(self, runtime: Runtime, link: ManagerLink, *, address: str = "", boot_id: str = "") -> None:
         self._report = partial(pb.NotReady, address=address, boot_id=boot_id)
@@ -55,11 +55,14 @@ class Readiness:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the last question has no good answer yet, so `describe` is due again soon."""
+        """Whether the last runtime query failed or is pending, so `describe` is due again soon."""
         return bool(self.reason) or self._requesting is not None
 
     async def describe(self) -> pb.NodeDescription | None:
-        """The runtime's description of the node; None while it is slow or briefly away. Raises NotReady."""
+        """Returns the runtime's description of the node; None while it is slow or briefly down.
+
+        Raises NotReady.
+        """
         if self.obstacle:
             self.reason = self.obstacle
             raise NotReady(self.reason)
@@ -90,7 +93,10 @@ class Readiness:
         return description
 
     async def report_reason(self) -> None:
-        """Tells the managers the reason. Raises NotFound or AlreadyExists, as `Agent.run` does."""
+        """Reports to the managers why the node is not ready, unless that was done recently.
+
+        Raises NotFound or AlreadyExists, as `Agent.run` does.
+        """
         now = asyncio.get_running_loop().time()
         if self.reason == self._reported and now - self._reported_at < REPORT_AGAIN_SECONDS:
             return
@@ -115,6 +121,7 @@ class Readiness:
             await asyncio.sleep(copies.REPORT_SECONDS)
 
     async def _send(self, first: pb.AgentMessage) -> None:
+        """Opens a session for this one message, and waits until the manager ends it."""
         async with asyncio.timeout(REPORT_SECONDS), self._link.session() as session:
             await session.send(first)
             async for _ in session:
@@ -124,11 +131,13 @@ class Readiness:
         await cancel(self._requesting)
 
     def _raise_if_away_for_long(self) -> None:
+        """Raises NotReady if the runtime has been unreachable for AWAY_SECONDS."""
         now = asyncio.get_running_loop().time()
         if self._away_since is not None and now - self._away_since >= AWAY_SECONDS:
             raise NotReady(self.reason)
 
     def _wrong(self, reason: str) -> None:
+        """Records why the runtime does not respond, and logs a new reason."""
         if reason != self.reason:
             self.reason = reason
             log.warning("the runtime does not answer", runtime=self._runtime.name, error=reason)

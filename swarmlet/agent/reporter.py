@@ -51,6 +51,7 @@ class Reporter:
             self._wake.set()
 
     def confirmed(self, sequence: int) -> None:
+        """Drops the statuses of report `sequence`, which the manager has committed."""
         for task_id, status in self._in_flight.pop(sequence, {}).items():
             # Only if there is nothing newer by now.
             if self._unconfirmed.get(task_id) is status:
@@ -58,7 +59,7 @@ class Reporter:
                 self._unsent.pop(task_id, None)
 
     async def next(self) -> pb.StatusReport:
-        """The next report to send, once there is something to say."""
+        """Waits for unsent task statuses, and returns a batch of them as a numbered report."""
         while not self._unsent:
             self._wake.clear()
             await self._wake.wait()

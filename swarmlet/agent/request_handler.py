@@ -42,6 +42,7 @@ class _Work:
         return self.call.WhichOneof("call") in ("volume", "image")
 
     async def queued(self) -> AsyncIterator[pb.ExecInput]:
+        """Yields the caller's input messages as they arrive."""
         while True:
             yield await self.inputs.get()
 
@@ -85,10 +86,13 @@ class RequestHandler:
         await asyncio.gather(*self._closing.tasks, return_exceptions=True)
 
     def _forget(self, work: _Work) -> None:
+        """Removes a finished request from the requests in progress."""
         self._under_way.pop(work.call.id, None)
         self.transfers -= work.is_transfer
 
     async def _serve(self, work: _Work) -> None:
+        """Handles one request: streams its responses, forwards the caller's input, and cleans up."""
+
         async def take(message: pb.ExecInput) -> None:
             if work.execution is not None and message.HasField("pipe_from"):
                 await pipe_dump(self._worker, message.pipe_from, work.execution)
@@ -113,6 +117,7 @@ class RequestHandler:
                 await self._closing.run_shielded(responses.aclose())
 
     async def _responses(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+        """Yields the request's responses, tagged with its id. An error becomes a refusal."""
         try:
             if len(self._under_way) > AT_ONCE_MAX:
                 raise Unavailable("too many calls at once")
@@ -129,6 +134,7 @@ class RequestHandler:
             yield pb.AgentAnswer(call_id=work.call.id, refusal=f"it failed: {error!r}")
 
     async def _responses_of(self, work: _Work) -> AsyncGenerator[pb.AgentAnswer, None]:
+        """Carries out the request according to its kind, and yields the responses."""
         match work.call.WhichOneof("call"):
             case "exec":
                 async for output in self._execute(work):
@@ -159,6 +165,7 @@ class RequestHandler:
                 raise FailedPrecondition("the node's version of Swarmlet does not support this")
 
     async def _execute(self, work: _Work) -> AsyncGenerator[pb.ExecOutput, None]:
+        """Runs a command in a task, or starts a one-off task; yields start, output and exit code."""
         requested = work.call.exec
         machine = self._worker.machine(requested.task_id)
         if machine is None:
@@ -191,7 +198,7 @@ class RequestHandler:
 
 
 async def _start(work: _Work, machine: TaskMachine) -> Execution:
-    """Connects first, so that no output is lost. Raises TaskFailed."""
+    """Starts the task of `service run`. Attaches first, so that no output is lost. Raises TaskFailed."""
     if machine.task.one_off != pb.ONE_OFF_RUN or machine.status.state != pb.TASK_STATE_READY:
         raise TaskFailed("the task does not wait for a client")
     spec = work.call.exec.spec

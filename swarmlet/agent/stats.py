@@ -31,12 +31,14 @@ async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[li
     """Yields the usage of the requested tasks that run here, after 1 s; with follow, every second."""
     before: dict[str, _Seen] = {}
     while True:
-        found = await measure_tasks([m for m in worker.machines() if _is_requested(m.task, requested)])
-        if before or not found:
-            yield [_stats(task, look, before.get(task_id)) for task_id, (task, look) in found.items()]
+        samples = await measure_tasks(
+            [machine for machine in worker.machines() if _is_requested(machine.task, requested)]
+        )
+        if before or not samples:
+            yield [_stats(task, sample, before.get(task_id)) for task_id, (task, sample) in samples.items()]
             if not requested.follow:
                 return
-        before = {task_id: look for task_id, (_, look) in found.items()}
+        before = {task_id: sample for task_id, (_, sample) in samples.items()}
         await asyncio.sleep(INTERVAL_SECONDS)
 
 
@@ -66,7 +68,7 @@ class UsageMeter:
             self._interval_changed.set()
 
     async def next(self) -> pb.UsageReport:
-        """The next report, once there is something to say."""
+        """Waits for the next measurement of the selected tasks, and returns their CPU use."""
         while True:
             self._interval_changed.clear()
             with suppress(TimeoutError):
@@ -75,18 +77,25 @@ class UsageMeter:
                 continue
             before = self._before
             scaled = [
-                m
-                for m in self._worker.machines()
-                if m.task.service_id in self._service_ids and not m.task.one_off
+                machine
+                for machine in self._worker.machines()
+                if machine.task.service_id in self._service_ids and not machine.task.one_off
             ]
-            found = await measure_tasks(
-                [m for m in scaled if m.status.state == pb.TASK_STATE_RUNNING][:TASKS_MAX]
+            samples = await measure_tasks(
+                [machine for machine in scaled if machine.status.state == pb.TASK_STATE_RUNNING][:TASKS_MAX]
             )
-            self._before = {task_id: look for task_id, (_, look) in found.items()}
-            if before or found:
-                used = {i: _cpus_used(before[i], look) for i, look in self._before.items() if i in before}
+            self._before = {task_id: sample for task_id, (_, sample) in samples.items()}
+            if before or samples:
+                used = {
+                    measured_id: _cpus_used(before[measured_id], sample)
+                    for measured_id, sample in self._before.items()
+                    if measured_id in before
+                }
                 return pb.UsageReport(
-                    tasks=[pb.TaskUsage(task_id=i, nano_cpus=round(cpus * 1e9)) for i, cpus in used.items()]
+                    tasks=[
+                        pb.TaskUsage(task_id=measured_id, nano_cpus=round(cpus * 1e9))
+                        for measured_id, cpus in used.items()
+                    ]
                 )
 
 
@@ -98,11 +107,16 @@ def _is_requested(task: pb.Task, requested: pb.StatsCall) -> bool:
 
 async def measure_tasks(machines: Sequence[TaskMachine]) -> dict[str, tuple[pb.Task, _Seen]]:
     """Returns a measurement by task id; omits tasks that do not run, or cannot be measured."""
-    seen = await asyncio.gather(*map(_poll, machines))
-    return {m.task.id: (m.task, look) for m, look in zip(machines, seen, strict=True) if look}
+    samples = await asyncio.gather(*map(_poll, machines))
+    return {
+        machine.task.id: (machine.task, sample)
+        for machine, sample in zip(machines, samples, strict=True)
+        if sample
+    }
 
 
 async def _poll(machine: TaskMachine) -> _Seen | None:
+    """Returns the loop's time and the task's resource usage; None if it cannot be measured."""
     try:
         usage = await machine.controller.usage()
     except Exception as error:
@@ -112,6 +126,7 @@ async def _poll(machine: TaskMachine) -> _Seen | None:
 
 
 def _cpus_used(before: _Seen, now: _Seen) -> float:
+    """Returns the average number of CPUs used between two measurements."""
     # The total falls if it no longer includes processes that have ended.
     used_seconds = max(0.0, now[1].cpu_seconds - before[1].cpu_seconds)
     return used_seconds / (now[0] - before[0]) if now[0] > before[0] else 0.0

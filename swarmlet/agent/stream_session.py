@@ -89,6 +89,7 @@ class StreamSession(Connection):
         self._messages.put_nowait(None)
 
     def _end(self, reason: SwarmletError) -> None:
+        """Ends the session with `reason`. Only NotLeader leaves the connection open."""
         self._error = reason
         self._has_ended = True
         self._messages.put_nowait(None)
@@ -102,4 +103,5 @@ class StreamSession(Connection):
 
 
 def _lost() -> SwarmletError:
+    """Returns the error for a lost connection."""
     return Unavailable("the connection to the manager was lost")

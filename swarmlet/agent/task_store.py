@@ -108,6 +108,7 @@ class TableFile:
         return self._read() or self._otherwise()
 
     def _read(self) -> EndpointTable | None:
+        """Returns the saved table; None if it is missing, unreadable or from an earlier boot."""
         try:
             content = self._path.read_bytes()
         except FileNotFoundError:
@@ -146,6 +147,7 @@ class TableFile:
 
 
 def _replace(path: Path, content: bytes) -> None:
+    """Replaces the file's content atomically, without fsync."""
     fresh = path.with_suffix(_FRESH)
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as file:

@@ -143,7 +143,9 @@ class TaskMachine:
             raise TaskFailed(self.status.err or "the task was stopped before it started")
 
     async def check(self, returned_at: Timestamp) -> None:
-        """Asks the runtime about the task until it answers, and reports that if the task has not ended.
+        """Verifies that the task is still alive after its node was Down, and if so reports that.
+
+        Queries the runtime until it responds or the task ends.
 
         The managers reinstate a task only on such a report: see `TaskStatus.checked_after`.
         """
@@ -164,6 +166,7 @@ class TaskMachine:
         self._publish(status)
 
     async def _run(self) -> None:
+        """Runs the task until it ends or must stop, then stops it and releases its resources."""
         if not self.has_ended and taskstate.is_to_run(self.desired):
             await first_of(self._live(), self._stop_requested())
         if not self.has_ended:
@@ -182,6 +185,7 @@ class TaskMachine:
     # ---- starting
 
     async def _live(self) -> None:
+        """Starts the task and waits for its end. An error ends the task as FAILED or REJECTED."""
         try:
             await self._advance_to_running()
         except (TaskRejected, TaskFailed) as error:
@@ -212,6 +216,7 @@ class TaskMachine:
             self._end(pb.TASK_STATE_FAILED, message, error)
 
     async def _advance_to_running(self) -> None:
+        """Takes the task through all states up to RUNNING, and to COMPLETE if it exits cleanly."""
         self._enter(pb.TASK_STATE_ACCEPTED, "accepted")
         self._enter(pb.TASK_STATE_PREPARING, "preparing")
         with self._explaining(self.controller.wait_reason):
@@ -244,10 +249,12 @@ class TaskMachine:
         return self.controller.wait_reason() or ("waits for its routes to be loaded" if is_router else "")
 
     def _why_closed(self) -> str:
+        """Returns the wait reason that names the task's closed ports; empty if there are none."""
         closed = self.status.closed_ports
         return f"waits for its routed ports: {describe_closed(closed)}" if closed.ports else ""
 
     async def _serve(self) -> None:
+        """Reports RUNNING, and watches the task's health until it exits. Raises TaskFailed."""
         self._enter(pb.TASK_STATE_RUNNING, "started", await self._expose())
         first, *_ = await first_of(self.controller.wait(), self._watch_health())
         first.result()
@@ -305,11 +312,12 @@ class TaskMachine:
                 await stopping[0]._is_still.wait()
 
     def _why_awaited(self) -> str:
-        """The reason for the wait of a task that follows this one."""
+        """Returns the wait reason for a successor that waits for this task to end."""
         own = self._wait_reason()
         return f"waits for the end of task {self.task.id}" + (f", which {own}" if own else "")
 
     async def _expose(self) -> Sequence[pb.EndpointAddress]:
+        """Makes the task reachable through the service proxy, and returns its addresses."""
         try:
             return await self._network.expose(self.task.id, self.controller.endpoint_addresses())
         except OSError as error:
@@ -318,10 +326,12 @@ class TaskMachine:
     # ---- stopping
 
     async def _stop_requested(self) -> None:
+        """Waits until the desired state requires the task to stop."""
         while taskstate.is_to_run(self.desired):
             await self._desired_changed.wait()
 
     async def _shut_down(self) -> None:
+        """Waits for open requests, stops the task, and reports SHUTDOWN, or FAILED if evicted."""
         await self._wait_for_requests()
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -336,6 +346,7 @@ class TaskMachine:
         self._enter(pb.TASK_STATE_SHUTDOWN, "shutdown")
 
     async def _wait_for_requests(self) -> None:
+        """Waits, for a limited time, until a running task has finished its open requests."""
         if self.status.state != pb.TASK_STATE_RUNNING:
             return
         namespace, addresses = self.controller.network_namespace(), self.controller.endpoint_addresses()
@@ -344,6 +355,7 @@ class TaskMachine:
                 await self._network.wait_for_requests(self.task, namespace, addresses)
 
     async def _stop(self) -> None:
+        """Stops the task gracefully, and kills it if that fails."""
         try:
             with self._explaining(self.controller.wait_reason):
                 await self.controller.shutdown()
@@ -352,7 +364,7 @@ class TaskMachine:
             await self._retry("kill", self.controller.terminate)
 
     async def _retry(self, what: str, act: Callable[[], Awaitable[None]]) -> None:
-        """Like `retry_until_done`, with the last error as the reason for the wait."""
+        """Retries `act` until it succeeds, and shows the last error as the task's wait reason."""
         failure = ""
 
         async def attempt() -> None:
@@ -415,10 +427,12 @@ class TaskMachine:
         self._output = text[-OUTPUT_LENGTH_MAX:].strip("\n")
 
     def _progress(self, message: str) -> None:
+        """Publishes a progress message in the status of a task that is not RUNNING yet."""
         if not self.has_ended and self.status.state < pb.TASK_STATE_RUNNING:
             self._publish(self._next_status(self.status.state, message))
 
     def _report_ports(self) -> None:
+        """Publishes the port watcher's findings, if they change the task's status."""
         status = deepcopy(self.status)
         self._ports.fill(status)
         if status.state == pb.TASK_STATE_STARTING and not self._ports.routes_listen.is_set():
@@ -444,12 +458,13 @@ class TaskMachine:
             for port in (port for address in addresses for port in address.host_ports):
                 if port not in status.port_status.ports:
                     status.port_status.ports.append(port)
-            status.endpoint_addresses.extend(each for each in addresses if not each.is_ipv6_only)
+            status.endpoint_addresses.extend(exposed for exposed in addresses if not exposed.is_ipv6_only)
             for address in status.endpoint_addresses:
                 address.ClearField("host_ports")
         self._publish(status)
 
     def _end(self, state: TaskState.ValueType, err: str, failure: TaskFailed | None = None) -> None:
+        """Publishes the task's terminal status with the error `err`."""
         # As in Docker, the message still names the step that failed.
         status = self._next_status(state, self.status.message)
         status.err = err
@@ -461,6 +476,7 @@ class TaskMachine:
         self._publish(status)
 
     def _next_status(self, state: TaskState.ValueType, message: str) -> pb.TaskStatus:
+        """Builds a status in `state` with the current time, container status and port findings."""
         status = pb.TaskStatus(state=state, message=message, output=self._output)
         status.timestamp.FromDatetime(self._now())
         status.killed_after_grace = self._was_killed
@@ -475,13 +491,14 @@ class TaskMachine:
         return status
 
     def _publish(self, status: pb.TaskStatus) -> None:
+        """Sets the task's status, and notifies the worker and all waiters."""
         self.status = status
         self._changed(self)
         _notify_waiters(self._status_changed)
 
 
 async def retry_until_done(what: str, task_id: str, act: Callable[[], Awaitable[None]]) -> None:
-    """Tries until it works: a task that may still be there must not be reported as gone."""
+    """Retries `act` with backoff until it succeeds: a task that may exist must not be reported gone."""
     backoff = Backoff(RETRY_SECONDS, RETRY_SECONDS_MAX)
     while True:
         try:

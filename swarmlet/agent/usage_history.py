@@ -47,7 +47,7 @@ class UsageHistory:
         self._traffic = TrafficMeter()
 
     async def run(self) -> None:
-        """Measures until it is cancelled."""
+        """Samples the services' CPU, memory and route traffic periodically, until cancelled."""
         clock = asyncio.get_running_loop().time
         # Tasks that were taken over have used processors before.
         self._cpu_seconds = dict.fromkeys(machine.task.id for machine in self._worker.machines())
@@ -62,9 +62,9 @@ class UsageHistory:
             if self._samples and ids == self._samples[-1].service_ids:
                 ids = self._samples[-1].service_ids
             cpu = array("f", (100 * seconds / (until - since) for seconds, _ in used.values()))
-            memory = array("f", (each for _, each in used.values()))
+            memory = array("f", (amount for _, amount in used.values()))
             columns = zip(*routed.values(), strict=True)
-            rates = tuple(array("f", (each / (until - since) for each in column)) for column in columns)
+            rates = tuple(array("f", (amount / (until - since) for amount in column)) for column in columns)
             self._samples.append(
                 _Sample(since, until, ids, cpu, memory, tuple(routed) if counted else None, rates)
             )
@@ -84,9 +84,14 @@ class UsageHistory:
             rates = None
             if samples and samples[position].since <= at:
                 sample = samples[position]
-                own = [n for n, other in enumerate(sample.service_ids) if service_id in ("", other)]
+                indexes = [
+                    index
+                    for index, sampled_id in enumerate(sample.service_ids)
+                    if service_id in ("", sampled_id)
+                ]
                 cpu, memory = (
-                    sum(values[n] for n in own) for values in (sample.cpu_percent, sample.memory_bytes)
+                    sum(values[index] for index in indexes)
+                    for values in (sample.cpu_percent, sample.memory_bytes)
                 )
                 rates = _rates(sample, service_id)
             series.cpu_percent.append(cpu)
@@ -95,14 +100,16 @@ class UsageHistory:
         if any(traffic):
             columns = (series.requests, series.errors, series.timed_requests, series.response_seconds)
             for number, column in enumerate(columns):
-                column.extend(math.nan if each is None else each[number] for each in traffic)
+                column.extend(math.nan if totals is None else totals[number] for totals in traffic)
         return series
 
     async def _measure(self) -> dict[str, list[float]]:
         """Returns, by service, the CPU seconds since the last call and the bytes of memory."""
         started = (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING)
-        machines = [m for m in self._worker.machines() if m.status.state in started][:TASKS_MAX]
-        before, self._cpu_seconds = self._cpu_seconds, dict.fromkeys(m.task.id for m in machines)
+        machines = [machine for machine in self._worker.machines() if machine.status.state in started][
+            :TASKS_MAX
+        ]
+        before, self._cpu_seconds = self._cpu_seconds, dict.fromkeys(machine.task.id for machine in machines)
         used: defaultdict[str, list[float]] = defaultdict(lambda: [0.0, 0.0])
         for start in range(0, len(machines), _AT_ONCE):
             for task, (_, usage) in (await measure_tasks(machines[start : start + _AT_ONCE])).values():
@@ -118,5 +125,5 @@ def _rates(sample: _Sample, service_id: str) -> Totals | None:
     """Returns the traffic of a service's routes per second; None if the node had no router."""
     if sample.routed_ids is None:
         return None
-    own = [n for n, other in enumerate(sample.routed_ids) if service_id in ("", other)]
-    return Totals(*(sum(column[n] for n in own) for column in sample.traffic))
+    indexes = [index for index, routed_id in enumerate(sample.routed_ids) if service_id in ("", routed_id)]
+    return Totals(*(sum(column[index] for index in indexes) for column in sample.traffic))

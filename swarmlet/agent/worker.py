@@ -138,7 +138,10 @@ class Worker:
         )
 
     def _keep(self, assignments: pb.Assignments) -> None:
-        """Keeps only the services and nodes that the manager, by the digests in the hello, relies on."""
+        """Drops the cached services and nodes, except those that complete assignments say to keep.
+
+        The manager chooses them by the digests in the hello. Raises Unavailable if a service is unknown.
+        """
         # If the manager is wrong about them, the next hello must not repeat these digests.
         self.services_digest = self.nodes_digest = b""
         kept = assignments.kept_service_ids
@@ -160,7 +163,7 @@ class Worker:
         return self._tasks.get(task_id)
 
     async def assigned(self, task_id: str) -> TaskMachine | None:
-        """Like `machine`, but waits up to 2 s for a task that this node has not been told of yet."""
+        """Returns the task's state machine, waiting up to 2 s for its assignment; else None."""
         with suppress(TimeoutError):
             async with asyncio.timeout(ASSIGNMENT_SECONDS):
                 while task_id not in self._tasks:
@@ -199,6 +202,7 @@ class Worker:
     # ---- one task
 
     def _assign(self, task: pb.Task) -> None:
+        """Adds a new task, or updates a known task's desired state and settings."""
         machine = self._tasks.get(task.id)
         if machine is None:
             self._add(task)
@@ -221,6 +225,7 @@ class Worker:
             self._reporter.report(task.id, machine.status)
 
     def _add(self, task: pb.Task) -> None:
+        """Creates the task's state machine. A started task that the runtime has lost is failed."""
         make_controller = functools.partial(self._runtime.controller, task, self._resources(task))
         machine = TaskMachine(
             task,
@@ -270,12 +275,14 @@ class Worker:
         return is_known and not other.has_ended and is_of_service and not has_same_data
 
     def _remove(self, task_id: str) -> None:
+        """Begins to stop and remove the task in the background, unless that has begun already."""
         machine = self._tasks.get(task_id)
         if machine is not None and task_id not in self._removing:
             self._removing.add(task_id)
             self._background.begin(self._remove_task(task_id, machine))
 
     async def _remove_task(self, task_id: str, machine: TaskMachine) -> None:
+        """Stops the task, and removes its container, its journal record and its state machine."""
         machine.desire(pb.TASK_STATE_REMOVE)
         await asyncio.gather(machine.life, return_exceptions=True)
         await machine.remove()
@@ -285,11 +292,13 @@ class Worker:
         self._tasks.pop(task_id, None)
 
     def _status_changed(self, machine: TaskMachine) -> None:
+        """Queues the task's status for the manager, and from STARTING on saves it in the journal."""
         self._reporter.report(machine.task.id, machine.status)
         if machine.status.state >= pb.TASK_STATE_STARTING:
             self._note(machine)
 
     def _note(self, machine: TaskMachine) -> None:
+        """Saves the task in the journal, with its current status and desired state."""
         task = pb.Task()
         task.CopyFrom(machine.task)
         task.status.CopyFrom(machine.status)
@@ -299,12 +308,13 @@ class Worker:
         self._journal.put(task)
 
     def _resources(self, task: pb.Task) -> TaskResources:
+        """Returns the secrets, configs and node details that the runtime needs for the task."""
         container = task.spec.container_spec
         secret_ids = {reference.secret_id for reference in container.secrets}
         config_ids = {reference.config_id for reference in container.configs}
         return TaskResources(
-            secrets={i: self._secrets[i] for i in secret_ids & self._secrets.keys()},
-            configs={i: self._configs[i] for i in config_ids & self._configs.keys()},
+            secrets={object_id: self._secrets[object_id] for object_id in secret_ids & self._secrets.keys()},
+            configs={object_id: self._configs[object_id] for object_id in config_ids & self._configs.keys()},
             node_hostname=self._description.hostname,
             node_platform=self._description.platform,
         )
@@ -340,12 +350,12 @@ def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange)
     endpoints = {endpoint.task_id: endpoint for endpoint in (*entry.endpoints, *change.endpoints)}
     for task_id in change.removed_task_ids:
         endpoints.pop(task_id, None)
-    new = pb.ServiceEndpoints()
-    new.CopyFrom(entry)
-    del new.endpoints[:]
+    updated = pb.ServiceEndpoints()
+    updated.CopyFrom(entry)
+    del updated.endpoints[:]
     # In the order that a whole entry has.
-    new.endpoints.extend(endpoint for _, endpoint in sorted(endpoints.items()))
-    return new
+    updated.endpoints.extend(endpoint for _, endpoint in sorted(endpoints.items()))
+    return updated
 
 
 def _slot_of(task: pb.Task) -> tuple[str, int]:
@@ -364,8 +374,8 @@ def _is_second_writer(task: pb.Task, other: pb.Task) -> bool:
     )
 
 
-def _update(mine: dict[str, Any], removed: Sequence[str], added: dict[str, Any]) -> None:
+def _update(objects: dict[str, Any], removed: Sequence[str], added: dict[str, Any]) -> None:
     """Applies removals, then additions: one message may remove an object and add it again."""
     for object_id in removed:
-        mine.pop(object_id, None)
-    mine.update(added)
+        objects.pop(object_id, None)
+    objects.update(added)

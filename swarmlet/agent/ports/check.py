@@ -49,7 +49,7 @@ class PortCheck:
         self._stall_seconds = STALL_SECONDS
 
     async def poll(self, now: float) -> None:
-        """Updates `state`. Raises OSError."""
+        """Checks whether the port is closed, stalled or open, and updates `state`. Raises OSError."""
         if self._is_hidden:
             return
         listener = self._sockets.listener(self._port)
@@ -76,6 +76,7 @@ class PortCheck:
             self._probe = None
 
     async def _try_hidden_listener(self, now: float) -> None:
+        """Connects to a port without a visible listener, and updates `state` if that succeeds."""
         self._reconnect_at = now + RECONNECT_SECONDS
         self._probe = await self._sockets.connect(self._port)
         if self._probe is not None:
@@ -84,6 +85,7 @@ class PortCheck:
             self.state = PortState.OPEN if self._is_hidden else PortState.STALLED
 
     async def _follow_queue(self, listener: SocketEntry, now: float) -> None:
+        """Updates `state` by whether the listener's accept queue is empty, moving or stuck."""
         previous_length, self.queue_length = self.queue_length, listener.queue_length
         if self.state is PortState.CLOSED:
             self.state = PortState.OPEN
@@ -115,6 +117,7 @@ class PortCheck:
             self.state = PortState.STALLED
 
     def _note_movement(self, now: float) -> None:
+        """Marks the port open because its accept queue moved. After a stall, adapts the timeout."""
         if self.state is PortState.STALLED and self._moved_at is not None:
             self._stall_seconds = min(max(2 * (now - self._moved_at), STALL_SECONDS), STALL_SECONDS_MAX)
         self.state, self._snapshot, self._moved_at = PortState.OPEN, None, now

@@ -31,7 +31,10 @@ class PortDiscovery:
         self._changes = 0
 
     async def poll(self, now: float) -> None:
-        """Scans when that is due: often after the task's start, and rarely later. Raises OSError."""
+        """Updates the listening and called ports when due: often at first, rarely later.
+
+        Raises OSError.
+        """
         if self._changes >= CHANGES_MAX:
             return
         if now >= self._scan_at or any(map(self._sockets.listener, self.published - self.listening)):
@@ -55,6 +58,7 @@ class PortDiscovery:
         ][:SHOWN_MAX]
 
     async def _find_calls(self, uncalled: Set[int], now: float) -> None:
+        """Adds to `called` the ports of `uncalled` that have received connections."""
         count = self._sockets.connection_count()
         if count != self._connection_count:
             self._connection_count = count

@@ -79,7 +79,7 @@ class TaskSockets:
         """False if the kernel lacks sock_diag. Then only `connect` tells anything."""
 
     async def open(self, files: ExitStack) -> bool:
-        """Opens what the other methods read, and returns whether that worked. Raises NotFound."""
+        """Opens the task's socket table and TCP counters; returns False on failure. Raises NotFound."""
 
         def open_files() -> None:
             self._counters = files.enter_context(_COUNTERS.open("rb", buffering=0))
@@ -145,6 +145,7 @@ class TaskSockets:
         return None
 
     def is_queued(self, probe: Probe) -> bool:
+        """Whether the probe connection still waits in the accept queue."""
         entry = self._table.lookup(*probe)
         return entry is not None and entry.is_queued
 
@@ -174,6 +175,7 @@ class TaskSockets:
         return set()
 
     def _addresses(self, port: int) -> Sequence[str]:
+        """Returns the task's IP addresses at which to look for a listener on `port`."""
         if self._own_address:
             return [self._own_address]
         if self._ingress and port in self._ingress_ports:
@@ -181,6 +183,8 @@ class TaskSockets:
         return self._ipv4 or [_UNBOUND_ADDRESS]
 
     async def _in_namespace(self, work: Callable[[], T]) -> T:
+        """Calls `work` in a thread, inside the task's network namespace."""
+
         def run() -> T:
             with closing(Namespace(self._namespace)) as namespace:
                 return namespace.call(work)

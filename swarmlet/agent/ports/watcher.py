@@ -54,7 +54,10 @@ class PortWatcher:
         _copy_fields(task.status, self.report)
 
     def fill(self, status: pb.TaskStatus) -> None:
-        """Puts into the status what belongs to its state."""
+        """Copies the port findings into a RUNNING status.
+
+        A terminal status gets only `not_ready`, and only if the task never became ready.
+        """
         if status.state == pb.TASK_STATE_RUNNING:
             _copy_fields(self.report, status)
         elif status.state > pb.TASK_STATE_RUNNING and self.report.not_ready.is_starting:
@@ -79,6 +82,7 @@ class PortWatcher:
             await cancel(polling)
 
     async def _run(self, controller: TaskController, has_polled: asyncio.Event) -> None:
+        """Polls the task's ports until cancelled. A task that cannot be observed counts as ready."""
         loop = asyncio.get_running_loop()
         began_at = loop.time()
         try:
@@ -107,6 +111,7 @@ class PortWatcher:
         self._changed()
 
     def _interval_seconds(self, discovery: PortDiscovery, age_seconds: float) -> float:
+        """Returns the polling interval: short while the task starts or connections are queued."""
         if age_seconds < QUICK_START_SECONDS:
             if self._is_starting:
                 return POLL_SECONDS_MIN
@@ -116,6 +121,7 @@ class PortWatcher:
         return POLL_SECONDS_ALERT if is_alert else POLL_SECONDS_IDLE
 
     async def _poll(self, sockets: TaskSockets, discovery: PortDiscovery, now: float) -> None:
+        """Runs the port checks and the discovery once, and updates `report` if needed."""
         if self._expected != self._task.expected_ports:
             self._update_checks(sockets)
         has_changed = self._findings is None
@@ -134,6 +140,7 @@ class PortWatcher:
             self._update_report(discovery, now, has_table=sockets.has_table)
 
     def _update_checks(self, sockets: TaskSockets) -> None:
+        """Rebuilds the set of port checks for the task's current routed and expected ports."""
         expected = self._expected = deepcopy(self._task.expected_ports)
         ports = self._routed.union(expected.required, expected.movable) if sockets.has_table else self._routed
         self._checks = {
@@ -147,6 +154,7 @@ class PortWatcher:
         return PortCheck(sockets, port, state, needs_probe=needs_probe, is_routed=port in self._routed)
 
     def _update_report(self, discovery: PortDiscovery, now: float, *, has_table: bool) -> None:
+        """Rebuilds the readiness report from the port checks, and calls `changed` if it differs."""
         expected = self._task.expected_ports
         closed = self._ports_in(PortState.CLOSED)
         self._abandoned -= discovery.listening
@@ -186,6 +194,7 @@ class PortWatcher:
         return {port for port, check in self._checks.items() if check.state is state}
 
     def _is_overdue(self, awaited: set[int], only_on_loopback: set[int], now: float) -> bool:
+        """Whether the wait for ports has timed out, which is sooner for a port bound to loopback."""
         start_period = readiness.start_period_seconds(self._task)
         on_loopback = self._duration("loopback", now, holds=bool(only_on_loopback))
         waited = self._duration("awaited", now, holds=bool(awaited))
@@ -201,6 +210,7 @@ class PortWatcher:
 
 
 def _copy_fields(source: pb.TaskStatus, target: pb.TaskStatus) -> None:
+    """Replaces the `STATUS_FIELDS` of `target` with those of `source`."""
     for name in STATUS_FIELDS:
         target.ClearField(name)
         if source.HasField(name):

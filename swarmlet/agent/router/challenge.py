@@ -23,7 +23,7 @@ _SHUTDOWN_SECONDS = 0.1
 async def answering_challenges(
     listener: socket.socket, hooks: HookRelay | None = None
 ) -> AsyncIterator[None]:
-    """Serves on the socket, and closes it."""
+    """Serves ACME challenges and hooks on the socket during the block, and then closes the socket."""
 
     async def respond(request: web.BaseRequest) -> web.Response:
         if hooks is not None and request.method == "POST" and request.path.startswith(HOOK_PATH):
@@ -41,6 +41,7 @@ async def answering_challenges(
 
 
 def _challenge(request: web.BaseRequest) -> web.Response:
+    """Returns the key authorization for an ACME challenge, or 404 for any other request."""
     challenge, thumbprint = _CHALLENGE.fullmatch(request.path), request.headers.get(THUMBPRINT_HEADER)
     if challenge is None or not thumbprint or request.method not in ("GET", "HEAD"):
         return web.Response(status=404, text="404 page not found\n")

@@ -72,6 +72,7 @@ def traefik_config(
     thumbprint: str,
     access: Access = Access(),
 ) -> TraefikConfig:
+    """Builds Traefik's dynamic configuration for all routes of the table."""
     ingress_id = table.ingress_id
     routers: Json = {}
     services: Json = {}
@@ -110,7 +111,11 @@ def traefik_config(
     config["tls"] = {"stores": {"default": {"defaultCertificate": _files(default_certificate())}}}
     if certificates:
         config["tls"]["certificates"] = list(map(_files, certificates.values()))
-    draining = (a for s in table.services for _, a in _tasks(s, pb.ENDPOINT_STATE_DRAINING, ingress_id))
+    draining = (
+        address
+        for entry in table.services
+        for _, address in _tasks(entry, pb.ENDPOINT_STATE_DRAINING, ingress_id)
+    )
     return TraefikConfig(_dump(config), marker, frozenset(draining))
 
 
@@ -180,6 +185,7 @@ def _router(route: pb.Route, rule: str, service: str) -> Json:
 
 
 def _on_http(rule: str, priority: int, middleware: str, service: str) -> Json:
+    """Returns a Traefik router on the plain HTTP entry point."""
     return {
         "entryPoints": ["http"],
         "rule": rule,
@@ -268,5 +274,6 @@ def _files(pair: pb.KeyPair) -> Json:
 
 
 def _dump(value: object) -> bytes:
+    """Serialises the value as JSON that contains no Go template syntax."""
     # Traefik runs the file as a Go template. In JSON, two opening braces can only be part of a string.
     return json.dumps(value, sort_keys=True).replace("{{", r"\u007b\u007b").encode()

@@ -73,6 +73,7 @@ async def entered(path: Path, hooks: HookRelay | None) -> AsyncIterator[Instance
 
 
 def _peers() -> set[str]:
+    """Returns the remote IPv4 addresses of the established TCP connections in this thread's namespace."""
     rows = (line.split(maxsplit=4) for line in Path("/proc/thread-self/net/tcp").read_text().splitlines()[1:])
     remote = {row[2].partition(":")[0] for row in rows if row[3] == _ESTABLISHED}
     return {socket.inet_ntoa(int(address, 16).to_bytes(4, sys.byteorder)) for address in remote}

@@ -86,7 +86,7 @@ class OptionTranslator:
             names = {name for route in routes for name in user_headers(route)}
             for route in routes:
                 self._user_headers[route_name(route)] |= names
-        self._from_proxy = " || ".join(f"ClientIP(`{each}`)" for each in access.trusted_proxies)
+        self._from_proxy = " || ".join(f"ClientIP(`{proxy}`)" for proxy in access.trusted_proxies)
 
     def add_route(self, route: pb.Route, host_rule: str, plain: Json) -> None:
         """Adds the routers of a route. `plain` is the one that it would have without options and proxies."""
@@ -203,7 +203,7 @@ class OptionTranslator:
         if route.path:
             # Servlet containers drop the parameters of each segment, and then the empty segments.
             separator = f"(({_PARAMETERS}[^/]*)?{_SLASH})+"
-            segments = "".join(separator + re.escape(each) for each in route.path.split("/")[1:])
+            segments = "".join(separator + re.escape(segment) for segment in route.path.split("/")[1:])
             # Traefik decodes neither of these two characters.
             segments = segments.replace("@", "(@|%40)").replace(r"\+", r"(\+|%2b)")
             refused[f"{traefik_name(route)}:spellings"] = (
@@ -263,6 +263,7 @@ def _only_root(router: Json) -> Json:
 
 
 def _redirect(route: pb.Route) -> Json:
+    """Returns the middleware that redirects permanently to the route's `redirect_to`."""
     pattern = f"^https?://[^/?]+{re.escape(route.path)}([/?].*)?$"
     replacement = route.options.redirect_to.replace("$", "$$") + "${1}"
     return {"redirectRegex": {"regex": pattern, "replacement": replacement, "permanent": True}}

@@ -112,10 +112,12 @@ class Routers:
         self._notify()
 
     async def applied(self) -> None:
-        """Returns when the routers serve by the assignments so far."""
+        """Waits until all running routers have loaded the current endpoint table."""
         version = self._version
         await self._until(lambda: not self._expected)
-        await self._until(lambda: all(r.instance is None or r.applied >= version for r in self._routers))
+        await self._until(
+            lambda: all(router.instance is None or router.applied >= version for router in self._routers)
+        )
 
     async def drained(self) -> None:
         """Waits for `applied`, then for requests to draining tasks to end, for up to REQUESTS_SECONDS."""
@@ -127,7 +129,7 @@ class Routers:
             await asyncio.sleep(POLL_SECONDS_MAX / 2)
 
     async def traffic(self) -> dict[RouteKey, RouteTraffic] | None:
-        """Returns what the router has counted: nothing without one, and None if it does not answer."""
+        """Returns the request metrics by route; empty without a router, None if it does not respond."""
         instance = next((router.instance for router in self._routers if router.instance), None)
         if instance is None:
             return None if self._expected else {}
@@ -171,6 +173,8 @@ class Routers:
             yield
 
     async def _first_applied(self, router: _Router, controller: TaskController) -> None:
+        """Waits until a new router has loaded its first configuration. Raises TaskFailed."""
+
         async def timeout() -> None:
             await self._until(lambda: self._has_credentials)
             await asyncio.sleep(START_SECONDS)
@@ -184,6 +188,7 @@ class Routers:
             )
 
     async def _follow(self, router: _Router, instance: Instance) -> None:
+        """Reconfigures the router for each new endpoint table, until cancelled."""
         confirmed = ""
         while True:
             await self._until(lambda: self._version > router.applied)
@@ -200,8 +205,9 @@ class Routers:
             self._notify()
 
     async def _recover_credentials(self, router: _Router) -> None:
-        """Reads the credentials from the router's file, for a daemon that has had no leader yet; or waits for
-        one.
+        """Reads the credentials from the router's file, for a daemon that has had no leader yet.
+
+        If that fails, waits for a leader to send them.
         """
         try:
             found = await asyncio.to_thread(_read_credentials, router.task, self._table)
@@ -213,7 +219,7 @@ class Routers:
             (self._certificates, self._thumbprint, self._passwords), self._has_credentials = found, True
 
     async def _apply_config(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
-        """Whether the router has applied the configuration in time."""
+        """Writes the configuration, and returns whether the router has loaded it in time."""
         loop = asyncio.get_running_loop()
         deadline, pause_seconds = loop.time() + WRITE_AGAIN_SECONDS, POLL_SECONDS_MIN
         await self._write(router, config)
@@ -233,6 +239,7 @@ class Routers:
         )
 
     async def _write(self, router: _Router, config: TraefikConfig) -> None:
+        """Writes the router's configuration file unless it is current. A failure is only logged."""
         if router.written == config.marker:
             return
         try:
@@ -244,6 +251,7 @@ class Routers:
             router.written = config.marker
 
     async def _has_connections(self, addresses: set[str]) -> bool:
+        """Whether any router has a connection to one of the addresses."""
         for router in list(self._routers):
             # It may have stopped while another one was asked.
             if router.instance is not None and addresses & await router.instance.peers():
@@ -256,6 +264,7 @@ class Routers:
         self._notify()
 
     def _notify(self) -> None:
+        """Wakes the callers of `_until`, which check their conditions again."""
         self._changed.set()
         self._changed.clear()
 

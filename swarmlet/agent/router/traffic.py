@@ -41,6 +41,7 @@ class RouteTraffic:
 
     @property
     def errors(self) -> int:
+        """The number of responses with a 5xx status."""
         return sum(count for code, count in self.requests.items() if code >= HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
@@ -60,22 +61,27 @@ class TrafficMeter:
         self._before: dict[str, Totals] | None = None
 
     def measure(self, traffic: Mapping[RouteKey, RouteTraffic] | None) -> dict[str, Totals]:
-        """Returns the increase by service id. `traffic` is None if the router did not answer."""
+        """Returns each service's traffic since the last call, by service id.
+
+        `traffic` is None if the router did not respond.
+        """
         if traffic is None:
             return {}
-        before, self._before = self._before, {key.route: _totals(each) for key, each in traffic.items()}
+        before, self._before = self._before, {key.route: _totals(counts) for key, counts in traffic.items()}
         # A router that was taken over has counted before.
         if before is None:
             return {}
-        found: dict[str, Totals] = {}
+        increases: dict[str, Totals] = {}
         for key in traffic:
             now, earlier = self._before[key.route], before.get(key.route, Totals())
             if now.requests < earlier.requests:
                 earlier = Totals()
             if now.requests > earlier.requests:
-                columns = zip(found.get(key.service_id, Totals()), now, earlier, strict=True)
-                found[key.service_id] = Totals(*(total + max(0, new - old) for total, new, old in columns))
-        return found
+                columns = zip(increases.get(key.service_id, Totals()), now, earlier, strict=True)
+                increases[key.service_id] = Totals(
+                    *(total + max(0, new - old) for total, new, old in columns)
+                )
+        return increases
 
 
 def route_traffic(metrics: str, table: EndpointTable) -> dict[RouteKey, RouteTraffic]:

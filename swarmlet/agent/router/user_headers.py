@@ -63,6 +63,7 @@ def _words(name: str) -> list[str]:
 
 @lru_cache(maxsize=64)
 def _removing_listed(name: str) -> dict[str, Any]:
+    """Returns a middleware that removes a request header by listing all its spellings."""
     first, *others = _words(name)
-    spellings = product([first], *([each + word for each in _SEPARATORS] for word in others))
+    spellings = product([first], *([separator + word for separator in _SEPARATORS] for word in others))
     return {"headers": {"customRequestHeaders": dict.fromkeys(map("".join, spellings), "")}}

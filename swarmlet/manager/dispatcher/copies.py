@@ -35,7 +35,10 @@ log = structlog.get_logger(__name__)
 
 
 def caller_of(first: pb.AgentMessage, peer_address: str) -> pb.NodeCaller:
-    """Who has sent a session's first message. `source_addr` is empty unless it tells more than `addr`."""
+    """Returns the address and boot id of a first message's sender.
+
+    `source_addr` is empty unless it tells more than `addr`.
+    """
     sender = getattr(first, str(first.WhichOneof("message")))
     address = sender.address or peer_address
     is_plain = peer_address in (address, *_LOOPBACK)
@@ -58,19 +61,22 @@ class Copies:
     """By node id and boot id: the callers that wait, and the known copies."""
 
     def heard(self, node_id: str) -> None:
-        """Records a sign of life from the daemon that has the node's place."""
+        """Records a heartbeat of the node's accepted daemon, as evidence against waiting callers."""
         for wait in self._waits.get(node_id, {}).values():
             wait.node_heard_at = self.liveness.time()
 
     async def refuse_known(self, node_id: str, caller: pb.NodeCaller, *, is_copy: bool) -> None:
         """Raises AlreadyExists for a stored copy, and for one that has found out itself (`is_copy`)."""
         node = self.store.view.nodes.get(node_id)
-        if node is not None and (is_copy or any(each.boot_id == caller.boot_id for each in node.copies)):
+        if node is not None and (is_copy or any(copy.boot_id == caller.boot_id for copy in node.copies)):
             self._wait_of(node_id, caller)
             await self._refuse(node, caller)
 
     async def admit(self, node_id: str, caller: pb.NodeCaller) -> None:
-        """Returns if the caller is the node. Raises Unavailable while that is open, else AlreadyExists."""
+        """Checks that the caller is the node itself, and not a copy of its server.
+
+        Raises Unavailable while that is undecided, and AlreadyExists for a copy.
+        """
         node = self.store.view.nodes.get(node_id)
         if node is not None and not self._is_in_place(node, caller):
             wait = self._wait_of(node_id, caller)
@@ -97,10 +103,11 @@ class Copies:
             }
             with suppress(SwarmletError):
                 await self.store.batch(
-                    [partial(self._forget, n.id) for n in self.store.view.nodes if n.copies]
+                    [partial(self._forget, node.id) for node in self.store.view.nodes if node.copies]
                 )
 
     def _is_in_place(self, node: pb.Node, caller: pb.NodeCaller) -> bool:
+        """Whether the caller matches the node's known address, and so is admitted without a wait."""
         status = node.status
         if not status.addr or status.state == pb.NODE_STATE_UNKNOWN:
             return True
@@ -108,13 +115,14 @@ class Copies:
             # An older agent that is not ready names no address.
             return True
         # The managers have checked the new address of one of them already.
-        voting = (host_of(each.address) for each in self.managers() if each.node_id == node.id)
+        voting = (host_of(manager.address) for manager in self.managers() if manager.node_id == node.id)
         # A copy may advertise the original's address, if a user has named that.
         is_same_host = caller.source_addr in ("", status.caller.source_addr)
         is_same_daemon = bool(caller.boot_id) and caller.boot_id == status.caller.boot_id
         return (caller.addr == status.addr or caller.addr in voting) and (is_same_host or is_same_daemon)
 
     def _wait_of(self, node_id: str, caller: pb.NodeCaller) -> _Wait:
+        """Records a connection attempt, and returns the caller's wait record, created if needed."""
         waits, time = self._waits.setdefault(node_id, {}), self.liveness.time()
         wait = waits[caller.boot_id] = waits.pop(caller.boot_id, _Wait(time, time, time))
         wait.called_at = time
@@ -123,22 +131,25 @@ class Copies:
         return wait
 
     async def _refuse(self, node: pb.Node, caller: pb.NodeCaller) -> None:
+        """Stores the caller as a copy of the node, up to COPIES_MAX, and raises AlreadyExists."""
+
         def add(transaction: Transaction) -> None:
             if (stored := transaction.get(pb.Node, node.id)) is not None:
                 with transaction.edit(stored) as changed:
-                    others = [each for each in stored.copies if each.boot_id != caller.boot_id]
+                    others = [copy for copy in stored.copies if copy.boot_id != caller.boot_id]
                     del changed.copies[:]
                     changed.copies.extend([*others, caller][:COPIES_MAX])
 
         reason = describe_copy(node, caller)
-        if len(node.copies) < COPIES_MAX and all(each.boot_id != caller.boot_id for each in node.copies):
+        if len(node.copies) < COPIES_MAX and all(copy.boot_id != caller.boot_id for copy in node.copies):
             await self.store.update(add)
             log.warning("refused a copy of a node", node=node.id, reason=reason)
         raise AlreadyExists(reason)
 
     def _forget(self, node_id: str, transaction: Transaction) -> None:
+        """Removes the node's stored copies that have stopped calling."""
         node = transaction.get(pb.Node, node_id) or pb.Node()
-        kept = [each for each in node.copies if each.boot_id in self._waits.get(node_id, ())]
+        kept = [copy for copy in node.copies if copy.boot_id in self._waits.get(node_id, ())]
         if len(kept) < len(node.copies):
             with transaction.edit(node) as changed:
                 del changed.copies[:]

@@ -109,7 +109,7 @@ class Dispatcher:
     # ---- the leader's part
 
     async def run(self) -> None:
-        """Works while this manager leads: start it on leadership, cancel it when that ends.
+        """Runs the dispatcher's background loops: start it on leadership, cancel it when that ends.
 
         After that every session is ended with NotLeader.
         """
@@ -143,6 +143,7 @@ class Dispatcher:
         await self._leads.wait()
 
     async def _watch(self) -> None:
+        """Builds the tables, and then passes the store's changes on to sessions, until cancelled."""
         with self.store.watching(change_filters.concerns_agents) as watcher:
             await self._begin()
             while True:
@@ -153,7 +154,10 @@ class Dispatcher:
                     self._read_everything()
 
     async def _begin(self) -> None:
-        """Computes the tables. What agents were told before is not known, so all of it counts as told now."""
+        """Builds the endpoint and address tables for a new leader, and starts to accept sessions.
+
+        What agents were sent before is unknown, so all of it counts as sent now.
+        """
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
         self.router_secrets.invalidate()
@@ -176,6 +180,8 @@ class Dispatcher:
         self.draining.begin(stopping, self.table.revision)
 
     async def _for_each(self, values: Sequence[T], at_a_time: int, call: Callable[[T], object]) -> None:
+        """Calls `call` for each value, in time-sliced batches that do not block the event loop."""
+
         def call_some(first: int) -> None:
             for value in values[first : first + at_a_time]:
                 call(value)
@@ -184,6 +190,7 @@ class Dispatcher:
             await self.store.time_slicer.run(partial(call_some, first))
 
     def _read_everything(self) -> None:
+        """Resynchronises all tables and sessions from the store, after the watch has overflowed."""
         self.router_secrets.invalidate()
         self._send_terms()
         self._send_info()
@@ -209,6 +216,7 @@ class Dispatcher:
         return known
 
     def _process(self, changes: Iterable[ObjectChange]) -> None:
+        """Updates the tables from the store's changes, and marks what each session must send."""
         services: dict[str, set[str] | None] = {}
         tasks: defaultdict[str, dict[str, None]] = defaultdict(dict)
         are_routers_concerned = False
@@ -232,21 +240,25 @@ class Dispatcher:
                     if change.differs(lambda cluster: cluster.spec.image_cleanup):
                         self._send_info()
                     if change.differs(lambda cluster: cluster.spec.publish_ipv6):
-                        for each in self.sessions:
-                            each.everything_changed()
+                        for open_session in self.sessions:
+                            open_session.everything_changed()
                     if change.differs(lambda cluster: cluster.overlay_keys):
                         # Nodes are told of the keys with the networks that need them.
-                        encrypted = [n.id for n in self.store.view.networks if networks.is_encrypted(n)]
-                        for each in self.sessions:
-                            each.networks_changed(encrypted)
+                        encrypted = [
+                            overlay.id
+                            for overlay in self.store.view.networks
+                            if networks.is_encrypted(overlay)
+                        ]
+                        for open_session in self.sessions:
+                            open_session.networks_changed(encrypted)
                 case pb.Network() as network:
                     services.update(dict.fromkeys(self._network_changed(network, change)))
                 case pb.Node() as node:
                     services.update(dict.fromkeys(self._node_changed(node, change)))
         if are_routers_concerned:
             self.router_secrets.invalidate()
-            for each in self.sessions:
-                each.router_secrets_changed()
+            for open_session in self.sessions:
+                open_session.router_secrets_changed()
         left = self._refresh_services(services)
         for node_id, task_ids in tasks.items():
             session = self.sessions.get(node_id)
@@ -256,7 +268,7 @@ class Dispatcher:
         self.draining.begin(left, self.table.revision)
 
     def _node_changed(self, node: pb.Node, change: ObjectChange) -> list[str]:
-        """Returns the services whose endpoints the change may have changed."""
+        """Notifies sessions of a node's change; returns the services whose endpoints may differ."""
         if change.old is None or change.new is None:
             self._send_terms()
         self._end_if_gone(node.id)
@@ -282,6 +294,7 @@ class Dispatcher:
         return entries
 
     def _refresh_address(self, node_id: str) -> bool:
+        """Updates the node's entry in the address table, and returns whether it has changed."""
         return self.addresses.refresh(node_id, self.store.view.nodes.get(node_id))
 
     def _end_if_gone(self, node_id: str) -> None:
@@ -304,7 +317,7 @@ class Dispatcher:
             session.close(reason)
 
     def _network_changed(self, network: pb.Network, change: ObjectChange) -> list[str]:
-        """Returns the services whose endpoints the change may have changed."""
+        """Notifies sessions of a network's change; returns the services whose endpoints may differ."""
         if not change.differs(change_filters.shown_network):
             return []
         for session in self.sessions:
@@ -315,7 +328,7 @@ class Dispatcher:
         return [*entries, *(service.id for service in view.services.find("network", network.id))]
 
     def _refresh_services(self, services: Mapping[str, Collection[str] | None]) -> list[str]:
-        """Returns the tasks that take no new connections any more.
+        """Recomputes the services' endpoints and notifies sessions. Returns the tasks to drain.
 
         `services` names the changed tasks of each service; None: any part of the service may have changed.
         """
@@ -339,6 +352,7 @@ class Dispatcher:
         return all_left
 
     def _period_seconds(self) -> float:
+        """Returns the heartbeat period for the cluster's settings and size."""
         return heartbeat_period_seconds(self.store.view.cluster(), len(self.store.view.nodes))
 
     def _trust(self) -> tuple[bytes, bytes]:
@@ -360,6 +374,7 @@ class Dispatcher:
                 session.info_changed()
 
     def _send_info(self) -> None:
+        """Schedules sending a new SessionInfo to every agent."""
         for session in self.sessions:
             session.info_changed()
 
@@ -369,6 +384,7 @@ class Dispatcher:
     # ---- what sessions read
 
     def caught_up(self, session: Session) -> None:
+        """Passes the table revision that the agent has confirmed on to the draining tasks."""
         self.draining.confirmed(session.node_id, session.confirmed_revision)
 
     def sent_desired_state(self, task: pb.Task) -> TaskState.ValueType:
@@ -447,6 +463,7 @@ class Dispatcher:
     async def _open(
         self, node_id: str, caller: pb.NodeCaller, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | None:
+        """Stores the node as READY and begins its session; if not ready, as DOWN, returning None."""
         if first.HasField("not_ready"):
             await self._liveness.not_ready(node_id, first.not_ready.reason)
             return None

@@ -70,7 +70,7 @@ class DrainingTasks:
         self._poll_later()
 
     def _unconfirmed(self, revision: int) -> Iterator[str]:
-        """The READY nodes that have not taken up a revision of the table, as far as it concerns them.
+        """Yields the READY nodes that have not applied their part of the table's `revision`.
 
         Without those that are slow.
         """
@@ -94,7 +94,7 @@ class DrainingTasks:
             self._finish_confirmed()
 
     def connected(self, node_id: str) -> None:
-        """Waits for this node too: after a long absence it may have an old table."""
+        """Makes draining tasks wait for a newly connected node too: its table may be old."""
         if node_id not in self.slow_nodes:
             for batch in self._batches:
                 batch.nodes.setdefault(node_id, None)
@@ -114,6 +114,7 @@ class DrainingTasks:
             self._looking = None
 
     def _finish_confirmed(self) -> None:
+        """Releases the tasks that wait for no more nodes, so that their agents may stop them."""
         ended = [batch for batch in self._batches if not batch.nodes]
         self._batches = [batch for batch in self._batches if batch.nodes]
         for task_id in [task_id for batch in ended for task_id in sorted(batch.tasks)]:
@@ -129,7 +130,7 @@ class DrainingTasks:
             self._looking = loop.call_later(NODE_SECONDS / _POLLS, self._poll)
 
     def _poll(self) -> None:
-        """Finds the slow nodes. A node's time counts from when it was told."""
+        """Marks nodes as slow that have not confirmed a change NODE_SECONDS after it was sent."""
         self._looking = None
         now = asyncio.get_running_loop().time()
         for batch in self._batches:
@@ -143,6 +144,7 @@ class DrainingTasks:
         self._poll_later()
 
     def _call_slow(self, node_id: str, revision: int) -> None:
+        """Marks the node as slow: no task waits for it until it has confirmed `revision`."""
         # It may send requests to tasks that have stopped: users who miss some should find out why.
         log.warning(
             "node has not confirmed a network change in time; tasks now stop without waiting for it",

@@ -86,6 +86,7 @@ class Liveness:
 
     @property
     def grace_seconds(self) -> float:
+        """How long a node may miss heartbeats before it is marked DOWN."""
         return MISSED_PERIODS * self._period_seconds()
 
     def begin(self) -> None:
@@ -95,6 +96,7 @@ class Liveness:
         self._restart_deadlines()
 
     def _restart_deadlines(self) -> None:
+        """Gives every node that is not DOWN a full grace period from now."""
         at = self._clock.time()
         grace_seconds = self.grace_seconds + RETURN_SECONDS * len(self._store.view.nodes)
         if any(map(restart_grace_seconds, self._store.view.nodes.find("manager", True))):
@@ -181,6 +183,7 @@ class Liveness:
                 await self._store.update(functools.partial(_make_ready, node_id, as_ready))
 
     def _is_change(self, node_id: str, as_ready: Callable[[pb.Node], pb.Node]) -> bool:
+        """Whether `as_ready` would change the stored node, or the node is missing."""
         node = self._store.view.nodes.get(node_id)
         return node is None or as_ready(node) != node
 
@@ -200,22 +203,26 @@ class Liveness:
         log.warning("node is not ready", node=node_id, hostname=node.description.hostname, reason=reason)
 
     async def run(self) -> None:
-        """Marks nodes DOWN when their time is over, until cancelled."""
+        """Marks nodes DOWN when their heartbeat deadlines pass, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._clock.run())
             group.create_task(self._watch_deadlines())
             group.create_task(self._watch_certificates())
 
     async def _watch_certificates(self) -> None:
-        """Says why a Down node cannot return. Its handshakes fail, so they do not tell who calls."""
+        """Periodically stores an expired certificate as the reason why a Down node cannot return.
+
+        Such a node's handshakes fail, so they do not identify it.
+        """
         while True:
             await asyncio.sleep(CERTIFICATES_SECONDS)
             now = self._now()
             expired = [node.id for node in self._store.view.nodes if _is_newly_expired(node, now)]
             with suppress(SwarmletError):
-                await self._store.batch(functools.partial(_set_expired, each, now) for each in expired)
+                await self._store.batch(functools.partial(_set_expired, node_id, now) for node_id in expired)
 
     async def _watch_deadlines(self) -> None:
+        """Sleeps until the next heartbeat deadline and expires the late nodes, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             left_seconds = min(self._deadlines.values(), default=math.inf) - self._clock.time()
@@ -238,6 +245,7 @@ class Liveness:
             await self._expire(at)
 
     async def _expire(self, at: float) -> None:
+        """Expires the nodes whose deadline is not after `at`, unless most nodes miss heartbeats."""
         for node_id in self._answering:
             self.extend(node_id)
         late = [node_id for node_id, deadline in self._deadlines.items() if deadline <= at]
@@ -255,8 +263,12 @@ class Liveness:
         expected = [node.id for node in nodes if not restart_grace_seconds(node)]
         # Heartbeats are not in step, so the deadlines of the others are up to a period later.
         overdue = at + self.grace_seconds / 2
-        heard = (each for each in expected if each in self._heard)
-        silent = [each for each in heard if each in self._excused or self._deadlines[each] <= overdue]
+        heard = (candidate_id for candidate_id in expected if candidate_id in self._heard)
+        silent = [
+            candidate_id
+            for candidate_id in heard
+            if candidate_id in self._excused or self._deadlines[candidate_id] <= overdue
+        ]
         if extension_seconds <= 0 or len(silent) < 2 or 2 * len(silent) <= len(expected):
             return
         self._suspects_own_link = True
@@ -272,7 +284,10 @@ class Liveness:
         )
 
     def _end_suspicion(self) -> None:
-        """One of the silent nodes is back, so the link works. The others get the time to reconnect."""
+        """Shortens the extended deadlines to the time needed to reconnect.
+
+        Called when one of the silent nodes is back, which shows that the leader's link works.
+        """
         if not self._suspects_own_link:
             return
         self._suspects_own_link = False
@@ -289,6 +304,7 @@ class Liveness:
         return self._now() - timedelta(seconds=self.grace_seconds - left_seconds)
 
     async def _expire_node(self, node_id: str) -> None:
+        """Marks an overdue node DOWN, or first extends its deadline if it has announced a restart."""
         async with self._locks[node_id]:
             if self._deadlines.get(node_id, math.inf) > self._clock.time():
                 return
@@ -329,7 +345,7 @@ class _PauseAwareClock:
         return min(now, self._next_poll or now) - self._missed_seconds
 
     async def run(self) -> None:
-        """Looks whether the loop is late, until cancelled."""
+        """Adds up the time for which the event loop is stalled, until cancelled."""
         loop = asyncio.get_running_loop()
         try:
             while True:
@@ -358,6 +374,7 @@ def _make_ready(node_id: str, as_ready: Callable[[pb.Node], pb.Node], transactio
 def _as_ready(
     node: pb.Node, *, hello: pb.Hello, caller: pb.NodeCaller, gap: pb.NodeGap | None, now: datetime
 ) -> pb.Node:
+    """Returns a copy of the node as it is to be stored after its hello, in the state READY."""
     changed = pb.Node()
     changed.CopyFrom(node)
     changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=caller.addr))
@@ -388,6 +405,7 @@ def _as_ready(
 
 
 def _gap(silent_since: datetime, now: datetime) -> pb.NodeGap:
+    """Returns the record of a period of missed heartbeats that ends now."""
     # Another leader's clock may have been ahead.
     gap = pb.NodeGap(duration_ns=max(int((now - silent_since).total_seconds() * 1e9), 0))
     gap.ended_at.FromDatetime(now)
@@ -395,6 +413,7 @@ def _gap(silent_since: datetime, now: datetime) -> pb.NodeGap:
 
 
 def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
+    """Whether a Down node's certificate is past renewal, and its status does not say so yet."""
     is_down = (
         node.status.state == pb.NODE_STATE_DOWN and down_cause(node) != pb.DOWN_CAUSE_CERTIFICATE_EXPIRED
     )
@@ -403,6 +422,7 @@ def _is_newly_expired(node: pb.Node, now: datetime) -> bool:
 
 
 def _set_expired(node_id: str, now: datetime, transaction: Transaction) -> None:
+    """Stores an expired certificate as the reason why the node is Down, if that still applies."""
     if _is_newly_expired(transaction.get(pb.Node, node_id) or pb.Node(), now):
         _set_down(node_id, pb.DOWN_CAUSE_CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRED, None, now, transaction)
 

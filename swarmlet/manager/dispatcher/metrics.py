@@ -23,6 +23,7 @@ class TaskMetrics:
         """By service id: tasks that were to run and failed, or that their node refused."""
 
     def note(self, change: ObjectChange) -> None:
+        """Records the scheduling time, start time or failure that a task's change shows."""
         old, new = change.old, change.new
         if isinstance(old, pb.Service) and new is None:
             del self.failures[old.id]

@@ -40,7 +40,10 @@ class NodeClocks:
         self._wake.set()
 
     async def run(self) -> None:
-        """Works until cancelled. If the leader's clock is set, its own agent says so."""
+        """Stores the offsets of the nodes' clocks from the leader's, until cancelled.
+
+        If the leader's clock is set, its own agent reports that.
+        """
         try:
             while True:
                 await self._wake.wait()
@@ -49,7 +52,7 @@ class NodeClocks:
                 await asyncio.sleep(SETTLE_SECONDS)
                 self._wake.clear()
                 with suppress(SwarmletError):
-                    await self._store.batch(partial(_store_offset, *each) for each in self._changes())
+                    await self._store.batch(partial(_store_offset, *change) for change in self._changes())
                 # A difference may also end when the leader stores a step of its own clock.
                 if self._changes() or any(
                     node.status.clock_offset_seconds for node in self._store.view.nodes

@@ -93,7 +93,7 @@ class _Closable(Protocol):
 
 
 async def begun(time_slicer: TimeSlicer, begin: Callable[[], S]) -> S:
-    """The session that `begin` makes when its turn has come; closed if the caller is cancelled meanwhile."""
+    """Calls `begin` in a time slice and returns its session; closes it if cancelled meanwhile."""
     sessions: list[S] = []
     try:
         await time_slicer.run(lambda: sessions.append(begin()))
@@ -158,6 +158,7 @@ class Session:
     # ---- marking, by the dispatcher
 
     def tasks_changed(self, task_ids: Iterable[str]) -> None:
+        """Schedules sending the changes of these tasks to the agent."""
         self._dirty_tasks.update(dict.fromkeys(task_ids))
         self.call_with_deltas()
 
@@ -175,14 +176,17 @@ class Session:
             self._registry.call_later(self)
 
     def networks_changed(self, network_ids: Iterable[str]) -> None:
+        """Schedules sending the changes of these networks to the agent."""
         self._dirty_networks.update(dict.fromkeys(network_ids))
         self.call_with_deltas()
 
     def router_secrets_changed(self) -> None:
+        """Schedules sending changed certificates and passwords, if the node runs a router."""
         if self._router.tasks:
             self.tasks_changed(self._router.tasks)
 
     def everything_changed(self) -> None:
+        """Schedules sending the complete assignments."""
         self._complete_due = True
         self.call()
 
@@ -192,6 +196,7 @@ class Session:
         self.call()
 
     def info_changed(self) -> None:
+        """Schedules sending a new SessionInfo."""
         self._info_due = True
         self.call()
 
@@ -214,12 +219,13 @@ class Session:
             self._sink.send(HEARTBEAT_ACK)
 
     def note_heartbeat(self) -> float:
-        """Returns how many seconds late the heartbeat came."""
+        """Records a heartbeat, and returns how many seconds late it came."""
         now = asyncio.get_running_loop().time()
         due, self._heartbeat_due = self._heartbeat_due, now + self.period_seconds
         return max(0.0, now - due)
 
     def confirm(self, sequence: int) -> None:
+        """Queues the confirmation of a status report. Closes the session if too many are unsent."""
         self._confirmations.append(sequence)
         if len(self._confirmations) > CONFIRMATIONS_MAX:
             self.close(Unavailable("the agent does not read its messages"))
@@ -234,7 +240,7 @@ class Session:
         """Records that the agent has applied `version`, and with it all earlier ones."""
         if version > self._version:
             return
-        for old in [v for v in self._deltas_of_version if v <= version]:
+        for old in [sent_version for sent_version in self._deltas_of_version if sent_version <= version]:
             del self._deltas_of_version[old]
         self._source.caught_up(self)
         if self._holding_back is not None and len(self._deltas_of_version) < DELTAS_AHEAD_MAX:
@@ -284,6 +290,7 @@ class Session:
             self._sink.send(*message)
 
     def _due(self) -> list[_Parts]:
+        """Returns all pending messages, serialised, and marks them as sent."""
         due: list[_Parts] = []
         if self._info_due:
             due.append((self._info(),))
@@ -301,11 +308,13 @@ class Session:
         return due
 
     def _info(self) -> bytes:
+        """Returns the serialised SessionInfo, and marks it as sent."""
         self._info_due = False
         info = self._source.session_info(self.node_id, self.period_seconds)
         return pb.ManagerMessage(session=info).SerializeToString()
 
     def _complete(self) -> list[_Parts]:
+        """Returns the messages with the node's complete assignments, whatever was sent before."""
         self._complete_due = False
         self._clear_dirty()
         self._sent.clear()
@@ -319,6 +328,7 @@ class Session:
         return self._numbered(assignments, self._network_assignments.send_all(assignments))
 
     def _difference(self) -> list[_Parts]:
+        """Returns the messages with unsent changes, or complete assignments if a resync is needed."""
         try:
             if not (self._dirty_tasks or self._dirty_services or self._dirty_networks):
                 # Nearly always, there is only news for all nodes.
@@ -332,7 +342,7 @@ class Session:
             return self._complete()
 
     def _holds_back(self) -> bool:
-        """Whether the agent should first apply the news that it already has."""
+        """Whether to delay broadcast deltas because too many are unconfirmed; if so, sets a timer."""
         if len(self._deltas_of_version) < DELTAS_AHEAD_MAX:
             return False
         loop = asyncio.get_running_loop()
@@ -344,16 +354,19 @@ class Session:
         return True
 
     def _resume(self) -> None:
+        """Schedules sending the deltas that were held back."""
         self._holding_back = None
         self.call()
 
     def _no_changes(self) -> list[_Parts]:
+        """Returns no messages, and counts the unsent table revisions as needing no confirmation."""
         if self._deltas_since is not None:
             self._deltas_since = None
             self._source.caught_up(self)
         return []
 
     def _own_difference(self) -> list[_Parts]:
+        """Returns the messages for the node's changed tasks, services and networks, with broadcasts."""
         assignments = pb.Assignments()
         for task_id in self._dirty_tasks:
             task = self._source.store.view.tasks.get(task_id)
@@ -380,7 +393,10 @@ class Session:
             dirty.clear()
 
     def _numbered(self, assignments: pb.Assignments, parts: Iterable[bytes]) -> list[_Parts]:
-        """The messages for these assignments; `parts` are serialised parts of the same assignments."""
+        """Gives the assignments the next version, and returns them as serialised messages.
+
+        `parts` are already serialised parts of the same assignments.
+        """
         assignments.version = self._next_version()
         payloads = _split_off_payloads(assignments)
         before = [(pb.ManagerMessage(assignments_part=part).SerializeToString(),) for part in payloads]
@@ -388,6 +404,7 @@ class Session:
         return [*before, (own, *parts)]
 
     def _next_version(self) -> int:
+        """Returns a new assignments version, and records which table revision it carries."""
         self._version += 1
         if self._deltas_since is not None:
             self._deltas_of_version[self._version] = self._deltas_since
@@ -400,6 +417,7 @@ class Session:
         return self._version
 
     def _add_task(self, assignments: pb.Assignments, task: pb.Task) -> None:
+        """Adds the task and its files, if it is new or its desired state or expected ports changed."""
         if task.status.state < pb.TASK_STATE_ASSIGNED:
             return
         has_ended = taskstate.is_terminal(task.status.state)
@@ -417,18 +435,23 @@ class Session:
             self._add_files(assignments, task)
 
     def _add_files(self, assignments: pb.Assignments, task: pb.Task) -> None:
-        """The secrets and configs of a task that the agent does not have yet."""
+        """Adds the task's secrets and configs that the agent does not have yet."""
         view = self._source.store.view
         self._router.note(task)
         container = task.spec.container_spec
         if not container.secrets and not container.configs:
             return
-        new_secrets = _with_user(self._secret_users, task.id, [each.secret_id for each in container.secrets])
-        new_configs = _with_user(self._config_users, task.id, [each.config_id for each in container.configs])
+        new_secrets = _with_user(
+            self._secret_users, task.id, [reference.secret_id for reference in container.secrets]
+        )
+        new_configs = _with_user(
+            self._config_users, task.id, [reference.config_id for reference in container.configs]
+        )
         assignments.secrets.extend(filter(None, map(view.secrets.get, new_secrets)))
         assignments.configs.extend(filter(None, map(view.configs.get, new_configs)))
 
     def _release_files(self, assignments: pb.Assignments, task_id: str) -> None:
+        """Adds the removal of the secrets and configs that only this task used."""
         self._router.tasks.discard(task_id)
         assignments.removed_secret_ids.extend(_without_user(self._secret_users, task_id))
         assignments.removed_config_ids.extend(_without_user(self._config_users, task_id))
@@ -448,26 +471,26 @@ def _confirmation(sequence: int) -> bytes:
 def _split_off_payloads(assignments: pb.Assignments) -> list[pb.Assignments]:
     """Moves the data of secrets and configs into messages of their own, if it is too much for one."""
     payloads: list[pb.Secret | pb.Config] = [*assignments.secrets, *assignments.configs]
-    if sum(len(each.spec.data) for each in payloads) <= PAYLOAD_BYTES_MAX:
+    if sum(len(payload.spec.data) for payload in payloads) <= PAYLOAD_BYTES_MAX:
         return []
     parts: list[pb.Assignments] = []
     size_bytes = PAYLOAD_BYTES_MAX
-    for each in payloads:
-        size_bytes += len(each.spec.data)
+    for payload in payloads:
+        size_bytes += len(payload.spec.data)
         if size_bytes > PAYLOAD_BYTES_MAX:
             parts.append(pb.Assignments())
-            size_bytes = len(each.spec.data)
-        if isinstance(each, pb.Secret):
-            parts[-1].secrets.append(each)
+            size_bytes = len(payload.spec.data)
+        if isinstance(payload, pb.Secret):
+            parts[-1].secrets.append(payload)
         else:
-            parts[-1].configs.append(each)
+            parts[-1].configs.append(payload)
     assignments.ClearField("secrets")
     assignments.ClearField("configs")
     return parts
 
 
 def _with_user(users_of: dict[str, set[str]], task_id: str, object_ids: Iterable[str]) -> list[str]:
-    """Notes that a task uses these; returns those that no task used before."""
+    """Records that a task uses these secrets or configs; returns the ids that no task used before."""
     new = []
     for object_id in object_ids:
         if object_id not in users_of:

@@ -26,7 +26,10 @@ SENT_AGAIN_SECONDS = 300.0
 
 
 async def balance_sessions(sessions: Callable[[], Sessions], rng: random.Random) -> None:
-    """Runs until cancelled, while this manager leads. `sessions` are those that can be moved."""
+    """Periodically redirects agents to managers with fewer sessions, until cancelled.
+
+    Run it while this manager leads. `sessions` returns the sessions that can be moved.
+    """
     loop = asyncio.get_running_loop()
     sent_at: dict[str, float] = {}
     while True:
@@ -43,23 +46,23 @@ def moves(
 ) -> list[tuple[Session, str]]:
     """Which sessions to move to which address: few at a time, at random, and none of nodes in `staying`."""
     total = sum(map(len, sessions.values()))
-    takers = [address for address in sessions if address]
-    if len(takers) == 1:
-        takers.append("")
-    share = total / max(1, len(takers))
-    capacity = {address: int(share) - len(sessions[address]) for address in takers if address}
-    left = max(MOVED_MIN, int(total * MOVED_SHARE))
-    found: list[tuple[Session, str]] = []
+    targets = [address for address in sessions if address]
+    if len(targets) == 1:
+        targets.append("")
+    share = total / max(1, len(targets))
+    capacity = {address: int(share) - len(sessions[address]) for address in targets if address}
+    moves_max = max(MOVED_MIN, int(total * MOVED_SHARE))
+    planned: list[tuple[Session, str]] = []
     for address, held in sessions.items():
-        keeps = 0.0 if address not in takers else share
+        keeps = 0.0 if address not in targets else share
         if len(held) <= keeps * TOLERANCE:
             continue
         unused = [session for session in held if not session.users and session.node_id not in staying]
-        desired = min(len(held) - int(keeps), len(unused), left - len(found))
+        desired = min(len(held) - int(keeps), len(unused), moves_max - len(planned))
         for session in rng.sample(unused, desired):
             target = max(capacity, key=capacity.__getitem__, default="")
             if capacity.get(target, 0) <= 0:
-                return found
+                return planned
             capacity[target] -= 1
-            found.append((session, target))
-    return found
+            planned.append((session, target))
+    return planned

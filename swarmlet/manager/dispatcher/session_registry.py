@@ -49,7 +49,7 @@ class Sessions:
         return self._by_node.get(node_id)
 
     def add(self, session: Session) -> None:
-        """Ends an older one of the same node."""
+        """Registers the session, and closes an older session of the same node."""
         older = self._by_node.get(session.node_id)
         if older is not None:
             older.close(Unavailable("replaced by a newer session of the same node"))
@@ -57,6 +57,7 @@ class Sessions:
         self.wake_waiting(session.node_id)
 
     def closed(self, session: Session) -> None:
+        """Unregisters a closed session, unless a newer one has replaced it."""
         if self._by_node.get(session.node_id) is session:
             del self._by_node[session.node_id]
 
@@ -64,7 +65,9 @@ class Sessions:
 
     def near(self, network_ids: Iterable[str]) -> Iterable[Session]:
         """The sessions of nodes that are told of the services on one of these networks."""
-        return dict.fromkeys(session for i in network_ids for session in self._on.get(i, ()))
+        return dict.fromkeys(
+            session for network_id in network_ids for session in self._on.get(network_id, ())
+        )
 
     def moved(self, session: Session, network_id: str, *, is_on: bool) -> None:
         """Notes whether the session's node is on the network, and so is told of its services."""
@@ -99,6 +102,7 @@ class Sessions:
             self._later = asyncio.get_running_loop().call_later(delay_seconds, self._call_all)
 
     def _call_all(self) -> None:
+        """Schedules the deltas of the deferred sessions; of all sessions if node addresses changed."""
         self._later = None
         called = list(self if self._have_addresses_changed else self._called_later)
         self._have_addresses_changed = False
@@ -107,6 +111,7 @@ class Sessions:
             session.call_with_deltas()
 
     def _flush_called(self) -> None:
+        """Makes each scheduled session send its pending messages, in time slices."""
         called, self._called = self._called, {}
         for session in called:
             self._store.time_slicer.soon(session.send_pending)

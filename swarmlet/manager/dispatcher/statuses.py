@@ -64,7 +64,7 @@ class StatusWriter:
         self._wake.set()
 
     async def run(self) -> None:
-        """Works until cancelled. What could not be committed stays and is tried again."""
+        """Commits the queued reports in batches until cancelled, and retries those that fail."""
         while True:
             await self._wake.wait()
             await asyncio.sleep(BATCH_SECONDS)
@@ -98,7 +98,10 @@ class StatusWriter:
         return waiting
 
     async def _commit(self, reports: list[Report]) -> list[Report]:
-        """Returns the reports that other writers' changes kept out; they have to be tried again."""
+        """Stores each task's latest status, and confirms the reports.
+
+        Returns the reports that conflicted with other writers and must be retried.
+        """
         latest: dict[tuple[str, str], pb.TaskStatus] = {}
         for report in reports:
             for update in report.updates:
@@ -113,7 +116,10 @@ class StatusWriter:
         waiting, tasks = [], self._store.view.tasks
         for report in reports:
             node_id, task_ids = report.node_id, [update.task_id for update in report.updates]
-            if any(_accepts(tasks.get(i), node_id, latest[node_id, i]) for i in task_ids):
+            if any(
+                _accepts(tasks.get(reported_id), node_id, latest[node_id, reported_id])
+                for reported_id in task_ids
+            ):
                 waiting.append(report)
             else:
                 report.confirm()
@@ -129,13 +135,14 @@ class Descriptions:
         self._storing = TaskSet()
 
     def take(self, session: Session, description: pb.NodeDescription) -> None:
-        """Ends the session if the description cannot be stored."""
+        """Stores the node's description in the background, and ends the session if that fails."""
         is_storing = session in self._newest
         self._newest[session] = description
         if not is_storing:
             self._storing.begin(self._store_newest(session))
 
     async def _store_newest(self, session: Session) -> None:
+        """Writes the session's node description until the newest one is stored."""
         stored = None
         try:
             while (description := self._newest[session]) is not stored:
@@ -191,6 +198,8 @@ def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
 
 
 def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> Callable[[Transaction], None]:
+    """Returns a transaction step that stores the reported status, if the task accepts it."""
+
     def edit(transaction: Transaction) -> None:
         task = transaction.get(pb.Task, task_id)
         if not _accepts(task, node_id, status):
@@ -209,6 +218,7 @@ def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> C
 
 
 def _is_excused(view: Tables, task: pb.Task) -> bool:
+    """Whether the task was rejected by its node while another node is left to try."""
     service = view.services.get(task.service_id) if task.status.err else None
     return service is not None and is_excused(
         task, service, view.tasks.find("slot", slot_key(task)), view.nodes

@@ -36,6 +36,7 @@ class Leader(Protocol):
 
 
 def transport_for(nodes: int, current: pb.SessionTransport.ValueType) -> pb.SessionTransport.ValueType:
+    """Returns the transport for a swarm of this size; between the two limits, the current one."""
     if nodes >= LARGE_NODES_MIN:
         return pb.SESSION_TRANSPORT_STREAM
     return pb.SESSION_TRANSPORT_GRPC if nodes <= SMALL_NODES_MAX else current
@@ -49,7 +50,11 @@ async def migrate_sessions(leader: Leader, address: str) -> None:
     while True:
         await asyncio.sleep(INTERVAL_SECONDS)
         staying = (leader.transport, pb.SESSION_TRANSPORT_UNSPECIFIED)
-        movable = (each for each in leader.sessions if each.transport not in staying and not each.users)
+        movable = (
+            candidate
+            for candidate in leader.sessions
+            if candidate.transport not in staying and not candidate.users
+        )
         for session in islice(movable, MOVES_MAX):
             leader.expect_back(session)
             session.close(NotLeader(address))

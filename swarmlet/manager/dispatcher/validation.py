@@ -78,7 +78,7 @@ def check_memory_report(report: pb.MemoryReport) -> None:
 
 
 def valid_usage(report: pb.UsageReport) -> list[pb.TaskUsage]:
-    """The entries that can be true. Raises InvalidArgument."""
+    """Returns the entries with a plausible CPU use. Raises InvalidArgument if there are too many."""
     if len(report.tasks) > UPDATES_MAX:
         raise InvalidArgument(f"a report of more than {UPDATES_MAX} tasks")
     return [task for task in report.tasks if 0 <= task.nano_cpus <= RESOURCE_MAX]
@@ -108,6 +108,7 @@ def valid_updates(report: pb.StatusReport, tasks: Table[pb.Task]) -> list[pb.Tas
 
 
 def _bound_readiness(status: pb.TaskStatus) -> None:
+    """Truncates the status's readiness reason and port lists, and drops invalid port numbers."""
     if status.HasField("not_ready"):
         status.not_ready.reason = status.not_ready.reason[:TEXT_LENGTH_MAX]
     observed = status.observed_ports
@@ -117,6 +118,7 @@ def _bound_readiness(status: pb.TaskStatus) -> None:
 
 
 def _redacted(error: str, task: pb.Task) -> str:
+    """Returns the error truncated, and without sensitive values from the task's spec."""
     redacted = redact_error(error[:TEXT_LENGTH_MAX], task.spec.container_spec, names=[task.service_name])
     return redacted[:TEXT_LENGTH_MAX]
 

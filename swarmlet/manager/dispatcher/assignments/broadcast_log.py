@@ -19,6 +19,7 @@ CHANGES_MAX = 10_000
 
 
 def part(assignments: pb.Assignments) -> bytes:
+    """Serialises the assignments as a ManagerMessage, which can be concatenated with others."""
     return pb.ManagerMessage(assignments=assignments).SerializeToString()
 
 
@@ -73,6 +74,7 @@ class BroadcastLog:
         return self._once((revision, known), lambda: self._deltas(revision, known))
 
     def _deltas(self, revision: int, known: int) -> list[bytes]:
+        """Returns a message part for each key changed after `revision`, and one for the digest."""
         keys: dict[str, None] = {}
         for changed, key in reversed(self._changes):
             if changed <= revision:
@@ -80,11 +82,12 @@ class BroadcastLog:
             keys[key] = None
         return [*(self._notify(key, known) for key in reversed(keys)), self._digest_part()]
 
-    def _once(self, what: Hashable, make: Callable[[], Iterable[bytes]]) -> bytes:
-        made = self._made.get(what)
-        if made is None:
-            made = self._made[what] = b"".join(make())
-        return made
+    def _once(self, key: Hashable, make: Callable[[], Iterable[bytes]]) -> bytes:
+        """Returns the joined result of `make`, cached under `key` until the next change."""
+        message = self._made.get(key)
+        if message is None:
+            message = self._made[key] = b"".join(make())
+        return message
 
     def _digest_bytes(self) -> bytes:
         return self._digest.to_bytes(_DIGEST_BYTES, "big")
@@ -93,5 +96,6 @@ class BroadcastLog:
         return part(self._send_digest(self._digest_bytes()))
 
 
-def _number(thing: bytes) -> int:
-    return int.from_bytes(hashlib.blake2b(thing, digest_size=_DIGEST_BYTES).digest(), "big")
+def _number(data: bytes) -> int:
+    """Returns the hash of `data` as an integer."""
+    return int.from_bytes(hashlib.blake2b(data, digest_size=_DIGEST_BYTES).digest(), "big")

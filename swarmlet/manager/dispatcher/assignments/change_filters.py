@@ -22,7 +22,7 @@ def measured_every(service: pb.Service) -> timedelta | None:
 
 
 def shown_network(network: pb.Network) -> pb.Network:
-    """What nodes are told of a network: nothing that changes with every address that is assigned."""
+    """Returns a copy of the network for agents, without fields that change with each allocation."""
     shown = pb.Network()
     shown.CopyFrom(network)
     for field in ("version", "updated_at", "next_places", "former_virtual_ips"):
@@ -31,19 +31,19 @@ def shown_network(network: pb.Network) -> pb.Network:
 
 
 def endpoint_facts(node: pb.Node) -> object:
-    """What the entries of a node's tasks depend on."""
+    """Returns the node's fields on which the endpoints of its tasks depend."""
     return node.status.state, is_silent(node), node.description.hostname
 
 
 def agent_facts(task: pb.Task) -> object:
-    """What a task's agent must be told if it changes: most other facts come from that agent."""
+    """Returns the task's fields whose change its agent must be sent: most others come from that agent."""
     state = task.status.state
     desired = task.desired_state, task.may_return, task.evicted, task.expected_ports
     return task.node_id, desired, state < pb.TASK_STATE_ASSIGNED, taskstate.is_terminal(state)
 
 
 def role_facts(node: pb.Node) -> object:
-    """What the node's own agent must be told if it changes."""
+    """Returns the node's fields whose change its own agent must be sent."""
     return node.spec, node.certified_role, node.description.departure
 
 
@@ -52,7 +52,7 @@ def manager_address(node: pb.Node) -> str | None:
 
 
 def address_facts(node: pb.Node) -> object:
-    """What other nodes are told of this node; None: nothing."""
+    """Returns the node's fields that other nodes are sent; None if it is not attached to overlays."""
     if not networks.is_attached(node):
         return None
     return (

@@ -68,12 +68,13 @@ class ClusterEndpointTable:
     # ---- what nodes are told
 
     def everything_for_all(self) -> bytes:
+        """Returns the complete serialised entries of the services that every node receives."""
         return self._for_all.everything(
             lambda: [entry.whole() for entry in self._entries.values() if entry.networks is None]
         )
 
     def kept_by(self, digest: bytes) -> bytes | None:
-        """Tells an agent with this digest to keep its entries. None: it must be sent everything."""
+        """Returns the message part that lets an agent keep its entries; None if `digest` is stale."""
         return self._for_all.kept_by(
             digest, lambda: pb.Assignments(kept_service_ids=filter(self.is_for_all, self._entries))
         )
@@ -87,10 +88,11 @@ class ClusterEndpointTable:
         return self._for_all.since(revision, takes_changes=takes_changes)
 
     def deltas_of(self, service_id: str, revision: int) -> bytes:
-        """Updates a node that has the service's entry as of `revision`; 0: it has none."""
+        """Returns the serialised changes of a service since `revision`; for 0, its whole entry."""
         return self._entries[service_id].since(revision)
 
     def _send_to_all(self, service_id: str, revision: int) -> bytes:
+        """Returns the service's changes since `revision`, or its removal if it is not broadcast."""
         if self.is_for_all(service_id):
             return self.deltas_of(service_id, revision)
         return part(pb.Assignments(removed_service_ids=[service_id]))
@@ -123,19 +125,32 @@ class ClusterEndpointTable:
 
         Returns the same as `refresh`.
         """
-        changed = {i: endpoint for i, endpoint in found.items() if entry.endpoints.get(i) != endpoint}
+        changed = {
+            task_id: endpoint
+            for task_id, endpoint in found.items()
+            if entry.endpoints.get(task_id) != endpoint
+        }
         if not changed:
             return None
         self.revision += 1
         if entry.networks is None:
-            former = [entry.endpoints[i].SerializeToString() for i in changed if i in entry.endpoints]
+            former = [
+                entry.endpoints[task_id].SerializeToString()
+                for task_id in changed
+                if task_id in entry.endpoints
+            ]
             new = [endpoint.SerializeToString() for endpoint in changed.values() if endpoint is not None]
             self._for_all.note(self.revision, entry.service_id, gone=former, new=new)
-        left = [i for i, new in changed.items() if _use_of(new) < _use_of(entry.endpoints.get(i))]
+        demoted_ids = [
+            task_id
+            for task_id, new in changed.items()
+            if _use_of(new) < _use_of(entry.endpoints.get(task_id))
+        ]
         entry.change(self.revision, changed)
-        return left
+        return demoted_ids
 
     def _replace(self, service_id: str, new: _Entry | None) -> Collection[str]:
+        """Replaces or removes a service's entry. Returns the tasks that nodes must now use less."""
         old = self._entries.pop(service_id, None)
         self.revision += 1
         if old is not None:
@@ -152,7 +167,9 @@ class ClusterEndpointTable:
         if any(entry is not None and entry.networks is None for entry in (old, new)):
             self._for_all.note(self.revision, service_id, gone=_sent_to_all(old), new=_sent_to_all(new))
         before, after = (entry.endpoints if entry is not None else {} for entry in (old, new))
-        return {i for i, endpoint in before.items() if _use_of(after.get(i)) < _use_of(endpoint)}
+        return {
+            task_id for task_id, endpoint in before.items() if _use_of(after.get(task_id)) < _use_of(endpoint)
+        }
 
 
 class _Entry:
@@ -179,9 +196,15 @@ class _Entry:
             return False
         own = {network.network_id for network in self.head.networks}
         touched = [*found.values(), *(self.endpoints.get(task_id) for task_id in found)]
-        return all(network.network_id in own for e in touched if e is not None for network in e.networks)
+        return all(
+            network.network_id in own
+            for endpoint in touched
+            if endpoint is not None
+            for network in endpoint.networks
+        )
 
     def change(self, revision: int, changed: Mapping[str, pb.TaskEndpoint | None]) -> None:
+        """Applies changed endpoints by task id (None removes one), and records the delta."""
         for task_id, endpoint in changed.items():
             if endpoint is None:
                 del self.endpoints[task_id]
@@ -198,6 +221,7 @@ class _Entry:
         self._whole = None
 
     def whole(self) -> bytes:
+        """Returns the serialised entry with all its endpoints; cached."""
         if self._whole is None:
             assignments = pb.Assignments(services=[self.head])
             endpoints = sorted(self.endpoints.values(), key=lambda endpoint: endpoint.task_id)
@@ -206,6 +230,7 @@ class _Entry:
         return self._whole
 
     def since(self, revision: int) -> bytes:
+        """Returns the deltas after `revision`, or the whole entry if they are too old or too many."""
         if revision < self.known_since:
             return self.whole()
         missed = [change for changed, change in self._changes if changed > revision]
@@ -222,12 +247,12 @@ def _sent_to_all(entry: _Entry | None) -> list[bytes]:
 
 def _networks_of(view: Tables, entry: pb.ServiceEndpoints) -> frozenset[str] | None:
     """The networks whose nodes are to know the entry; None: all nodes are."""
-    found = {network.network_id for network in entry.networks}
-    found.update(network.network_id for e in entry.endpoints for network in e.networks)
+    network_ids = {network.network_id for network in entry.networks}
+    network_ids.update(network.network_id for endpoint in entry.endpoints for network in endpoint.networks)
     is_for_all = bool(entry.ports or entry.routes) or any(
-        is_ingress(view, network_id) for network_id in found
+        is_ingress(view, network_id) for network_id in network_ids
     )
-    return None if is_for_all else frozenset(found)
+    return None if is_for_all else frozenset(network_ids)
 
 
 class _Use(IntEnum):
@@ -239,6 +264,7 @@ class _Use(IntEnum):
 
 
 def _use_of(endpoint: pb.TaskEndpoint | None) -> _Use:
+    """Returns whether the endpoint gets new connections: always, as a last resort, or never."""
     if endpoint is None:
         return _Use.NONE
     if endpoint.state == pb.ENDPOINT_STATE_ACTIVE:

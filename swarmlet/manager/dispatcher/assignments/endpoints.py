@@ -40,7 +40,7 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
         entry.routes.extend(with_placeholders(service.spec.endpoint_spec.routes))
         entry.mode = service.spec.endpoint_spec.mode
         entry.stack = service.spec.labels.get(STACK_LABEL, "")
-    for task in sorted(view.tasks_of(service_id), key=lambda t: t.id):
+    for task in sorted(view.tasks_of(service_id), key=lambda member: member.id):
         endpoint = endpoint_of(view, task.id, entry)
         if endpoint is not None:
             entry.service_name = entry.service_name or task.service_name
@@ -84,7 +84,9 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
 
     Older nodes find a target port by its published port.
     """
-    own = [p for p in task.endpoint.ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS]
+    own = [
+        task_port for task_port in task.endpoint.ports if task_port.publish_mode == pb.PUBLISH_MODE_INGRESS
+    ]
     target_of = targets_in_task(own)
     served, is_same = [], True
     for port in published:
@@ -143,6 +145,7 @@ def _is_fenced(view: Tables, task: pb.Task, node: pb.Node) -> bool:
 
 
 def _absence_of(view: Tables, task: pb.Task, node: pb.Node, *, is_reachable: bool) -> pb.Absence.ValueType:
+    """Returns whether a task whose node is or was Down may serve, or only keeps its connections."""
     is_down = node.status.state == pb.NODE_STATE_DOWN
     if not is_down and not task.may_return:
         return pb.ABSENCE_NONE
@@ -162,18 +165,23 @@ def _has_current_data(view: Tables, task: pb.Task) -> bool:
 
 
 def _may_be_sent(task: pb.Task) -> bool:
+    """Whether the task's state and addresses qualify it for the endpoint table."""
     state = task.status.state
     if state == pb.TASK_STATE_RUNNING:
         return takes_connections(task)
     # A task that is starting may call others, which must be able to answer; through ingress only a router.
     is_there = pb.TASK_STATE_ASSIGNED <= state < pb.TASK_STATE_RUNNING
-    return is_there and any(is_router(task) or not a.network.spec.ingress for a in _on_overlays(task))
+    return is_there and any(
+        is_router(task) or not attachment.network.spec.ingress for attachment in _on_overlays(task)
+    )
 
 
 def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:
     return (
-        pb.TaskNetwork(network_id=a.network.id, addresses=a.addresses, aliases=a.aliases)
-        for a in _on_overlays(task)
+        pb.TaskNetwork(
+            network_id=attachment.network.id, addresses=attachment.addresses, aliases=attachment.aliases
+        )
+        for attachment in _on_overlays(task)
     )
 
 
@@ -181,7 +189,11 @@ def _on_overlays(task: pb.Task) -> list[pb.NetworkAttachment]:
     """Returns the task's attachments with addresses that other nodes need: those on a LAN are left out."""
     if not task.networks_attachments:
         return []
-    return [a for a in task.networks_attachments if a.addresses and not networks.is_node_local(a.network)]
+    return [
+        attachment
+        for attachment in task.networks_attachments
+        if attachment.addresses and not networks.is_node_local(attachment.network)
+    ]
 
 
 def _hostname_of(view: Tables, task: pb.Task) -> str:
@@ -218,11 +230,12 @@ def _readiness_of(task: pb.Task) -> pb.Readiness.ValueType:
 
 
 def _has_begun(task: pb.Task) -> bool:
+    """Whether the task is in the state STARTING, and is no one-off task."""
     return task.status.state == pb.TASK_STATE_STARTING and not task.one_off
 
 
 def endpoint_facts(task: pb.Task) -> object:
-    """What the entry of the task's service depends on."""
+    """Returns the task's fields on which its endpoint depends, to detect changes; None without one."""
     if not _may_be_sent(task):
         return None
     is_serving = task.status.state == pb.TASK_STATE_RUNNING

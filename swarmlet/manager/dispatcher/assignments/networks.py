@@ -43,7 +43,9 @@ class ShownNetworks:
         self._shown[network_id] = stored, shown
         # Nobody asks for a network that was removed after its last task.
         if len(self._shown) > len(networks := self._store.view.networks):
-            self._shown = {key: each for key, each in self._shown.items() if networks.get(key) is not None}
+            self._shown = {
+                key: cached for key, cached in self._shown.items() if networks.get(key) is not None
+            }
         return shown
 
     def keys(self) -> bytes:
@@ -86,7 +88,10 @@ class NetworkAssignments:
         self._overlay_keys = b""
 
     def send_all(self, assignments: pb.Assignments) -> list[bytes]:
-        """Fills `assignments`; returns what else belongs to the message, as parts of it."""
+        """Adds the node's complete network state to `assignments`.
+
+        Returns the services and node addresses as serialised parts of the same message.
+        """
         view = self._source.store.view
         self._services.clear()
         self._networks.clear()
@@ -98,7 +103,11 @@ class NetworkAssignments:
         self._table_revision = self._source.table.revision
         table, digest = self._source.table, self._services_digest
         parts = [table.kept_by(digest) or table.everything_for_all()]
-        near = {i: None for network_id in self.on for i in self._source.table.services_on(network_id)}
+        near = {
+            service_id: None
+            for network_id in self.on
+            for service_id in self._source.table.services_on(network_id)
+        }
         parts.extend(self._send_services(assignments, near, 0))
         self._addresses_revision = None
         if self._is_attached():
@@ -116,7 +125,7 @@ class NetworkAssignments:
         networks_changed: Iterable[str],
         services_changed: Iterable[str],
     ) -> list[bytes]:
-        """Sends what these changes may have made different from what the agent has; compare `send_all`.
+        """Adds the changed networks to `assignments`, and returns the other deltas as message parts.
 
         `services_changed` are without those that all nodes are told of. Raises ResyncRequired.
         """
@@ -128,7 +137,9 @@ class NetworkAssignments:
             task = self._source.store.view.tasks.get(task_id)
             # A task that was removed may have been on any network that the agent was told of.
             attachments = task.networks_attachments if task is not None else ()
-            touched.update(dict.fromkeys([a.network.id for a in attachments] or self._networks))
+            touched.update(
+                dict.fromkeys([attachment.network.id for attachment in attachments] or self._networks)
+            )
         affected = dict.fromkeys(services_changed)
         if touched:
             for network_id in self._send_networks(assignments, touched):
@@ -154,10 +165,12 @@ class NetworkAssignments:
         return delta
 
     def _is_attached(self) -> bool:
+        """Whether this session's node takes part in overlay networks."""
         own = self._source.store.view.nodes.get(self._node_id)
         return own is not None and networks.is_attached(own)
 
     def _send_addresses(self) -> bytes:
+        """Returns the unsent changes of node addresses, and marks them sent. Raises ResyncRequired."""
         addresses, sent = self._source.addresses, self._addresses_revision
         if self._is_attached() != (sent is not None):
             # Everything that it is told depends on that.
@@ -171,16 +184,20 @@ class NetworkAssignments:
         return delta
 
     def _known_networks(self, view: Tables) -> list[str]:
+        """Returns the ids of all networks that the node must be sent."""
         found: list[str] = []
         if self._is_attached():
             found.extend(
-                n.id for n in view.networks if n.spec.ingress or networks.takes_standalone_containers(n)
+                network.id
+                for network in view.networks
+                if network.spec.ingress or networks.takes_standalone_containers(network)
             )
         for task in view.tasks.find("node", self._node_id):
-            found.extend(a.network.id for a in task.networks_attachments)
+            found.extend(attachment.network.id for attachment in task.networks_attachments)
         return [network_id for network_id in dict.fromkeys(found) if self._needs(view, network_id)]
 
     def _needs(self, view: Tables, network_id: str) -> bool:
+        """Whether the node must be sent the network."""
         network = view.networks.get(network_id)
         if network is None or not networks.is_allocated(network):
             return False
@@ -189,7 +206,7 @@ class NetworkAssignments:
         return standalone_containers.is_on(view, self._node_id, network_id)
 
     def _send_networks(self, assignments: pb.Assignments, network_ids: Iterable[str]) -> list[str]:
-        """Returns those that the node has joined or left."""
+        """Adds changed and removed networks to `assignments`; returns those the node joined or left."""
         changed = []
         view = self._source.store.view
         for network_id in network_ids:
@@ -211,19 +228,21 @@ class NetworkAssignments:
         return changed
 
     def _send_overlay_keys(self, assignments: pb.Assignments) -> None:
-        """Sends them if they have changed, and only to a node that is on an encrypted network."""
+        """Adds the overlay keys if they changed. Only a node on an encrypted network gets any."""
         sent = (network for network_id, (network, _) in self._networks.items() if network_id in self.on)
-        desired = self._source.networks.keys() if any(networks.is_encrypted(each) for each in sent) else b""
+        desired = (
+            self._source.networks.keys() if any(networks.is_encrypted(overlay) for overlay in sent) else b""
+        )
         if desired != self._overlay_keys:
             self._overlay_keys = desired
             assignments.overlay_keys.MergeFromString(desired)
             assignments.overlay_keys.SetInParent()
 
     def _own_part(self, view: Tables, network_id: str) -> bytes:
-        """The node's share and leases, as a part of the network."""
-        own = view.nodes.get(self._node_id) or pb.Node()
-        share = next((each for each in own.shares if each.network_id == network_id), None)
-        leases = [each for each in own.leases if each.network_id == network_id]
+        """Returns the node's address share and leases on the network, as a serialised Network."""
+        node = view.nodes.get(self._node_id) or pb.Node()
+        share = next((each for each in node.shares if each.network_id == network_id), None)
+        leases = [each for each in node.leases if each.network_id == network_id]
         return pb.Network(share=share, leases=leases).SerializeToString()
 
     def _send_services(

@@ -15,7 +15,7 @@ class NodeAddresses:
         self._deltas = BroadcastLog(self._notify, lambda digest: pb.Assignments(nodes_digest=digest))
 
     def refresh(self, node_id: str, node: pb.Node | None) -> bool:
-        """Returns whether other nodes must be told."""
+        """Updates or removes the node's address entry, and returns whether the entry has changed."""
         sent = None
         if node is not None and networks.is_attached(node):
             address = pb.NodeAddress(
@@ -44,7 +44,7 @@ class NodeAddresses:
         return self._deltas.everything(self._sent.values)
 
     def kept_by(self, digest: bytes) -> bytes | None:
-        """Returns the message part for a node with this digest; None if it must be sent everything."""
+        """Returns the message part that lets a node keep its addresses; None if `digest` is stale."""
         return self._deltas.kept_by(digest, lambda: pb.Assignments(keeps_nodes=True))
 
     def since(self, revision: int) -> bytes | None:
@@ -52,4 +52,5 @@ class NodeAddresses:
         return self._deltas.since(revision)
 
     def _notify(self, node_id: str, _revision: int) -> bytes:
+        """Returns the message part with the node's address, or with its removal."""
         return self._sent.get(node_id) or part(pb.Assignments(removed_node_ids=[node_id]))

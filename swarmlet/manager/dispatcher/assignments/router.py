@@ -56,7 +56,11 @@ class RouterSecrets:
         if self._certificates is None:
             view = self._store.view
             found = filter(None, (certificate_for(view, host) for host in routed_hosts(view)))
-            self._certificates = {_key_of(c.issued): c.issued for c in found if c.HasField("issued")}
+            self._certificates = {
+                _key_of(certificate.issued): certificate.issued
+                for certificate in found
+                if certificate.HasField("issued")
+            }
         return self._certificates
 
     def passwords_for(self, node_id: str) -> Mapping[str, str]:
@@ -93,12 +97,13 @@ class RouterAssignments:
         self._passwords: Mapping[str, str] = {}
 
     def note(self, task: pb.Task) -> None:
+        """Records the task if it is a router that has not ended."""
         if is_router(task) and not taskstate.is_terminal(task.status.state):
             self.tasks.add(task.id)
             self._node_id = task.node_id
 
     def send(self, assignments: pb.Assignments) -> None:
-        """Adds what has changed since the last call."""
+        """Adds the certificates, passwords and ACME thumbprint that changed since the last call."""
         certificates = self._secrets.certificates if self.tasks else {}
         thumbprint = self._secrets.thumbprint if self.tasks else ""
         passwords = self._secrets.passwords_for(self._node_id) if self.tasks else {}
@@ -117,8 +122,10 @@ class RouterAssignments:
 
 
 def _key_of(issued: pb.IssuedCertificate) -> str:
+    """Returns the digest by which agents identify the certificate."""
     return sha256("".join(served_content(issued)).encode()).hexdigest()
 
 
 def _knows_options(node: pb.Node) -> bool:
+    """Whether the node's version supports route options."""
     return node.description.feature_level >= ROUTE_OPTIONS_LEVEL

@@ -45,15 +45,16 @@ def _by_entry(node: object) -> dict[str, tuple[pb.Guest, bool]]:
         return {}
     leased = {lease.address for lease in node.leases}
     return {
-        f"{networks.STANDALONE_PREFIX}{node.id}/{each.endpoint_id}": (each, each.address6 in leased)
-        for each in standalone_of(node)
+        f"{networks.STANDALONE_PREFIX}{node.id}/{container.endpoint_id}": (
+            container,
+            container.address6 in leased,
+        )
+        for container in standalone_of(node)
     }
 
 
 def entry_of(view: Tables, entry_id: str) -> pb.ServiceEndpoints | None:
-    """A standalone container's entry as the store has it now; None if the standalone container cannot be
-    reached.
-    """
+    """Builds a standalone container's entry in the endpoint table; None if it cannot be reached."""
     node_id, _, endpoint_id = entry_id.removeprefix(networks.STANDALONE_PREFIX).partition("/")
     node = view.nodes.get(node_id)
     if node is None:
@@ -93,7 +94,7 @@ def is_on(view: Tables, node_id: str, network_id: str) -> bool:
 
 
 def facts_of(node: pb.Node) -> object:
-    """What the entries of a node's standalone containers, and what it is told of networks, depend on."""
+    """Returns the node's address shares, leases and standalone containers, to detect changes."""
     return list(node.shares), list(node.leases), list(node.description.guests)
 
 

@@ -66,6 +66,7 @@ async def _read(
     session: Session | RelayedSession,
     incoming: AsyncIterator[pb.AgentMessage],
 ) -> None:
+    """Passes the agent's messages to the dispatcher or relay, and closes the session at their end."""
     try:
         async for message in incoming:
             if isinstance(session, RelayedSession):

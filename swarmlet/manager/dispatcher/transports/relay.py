@@ -123,6 +123,7 @@ class Relay:
     async def _relay(
         self, connect: _Connect, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | RelayedSession | None:
+        """Begins a session over the link to the leader, or locally if this manager now leads."""
         validation.check_hello(first.hello)
         link = await self._current_link(connect)
         if link is None:
@@ -257,6 +258,7 @@ class RelayedSession:
             self._link.report_soon()
 
     def notify(self, head: bytes, tail: bytes) -> None:
+        """Sends the agent the message `head` + `tail`, and pauses the leader if the sink is full."""
         self._sink.send(head, tail)
         if self._sink.is_full and not self._is_full:
             self._is_full = True
@@ -313,6 +315,7 @@ class _Link(Connection):
         return not self._sessions
 
     def forget(self, number: int) -> None:
+        """Removes the session with this number, and reports its end to the leader."""
         if self._sessions.pop(number, None) is not None:
             self.report.ended.append(number)
             self.report_soon()
@@ -337,6 +340,7 @@ class _Link(Connection):
         self._reporting, self._report_due = self._loop.call_at(due, self._send), due
 
     def _send(self) -> None:
+        """Sends the collected report to the leader. Closes the link if the leader does not read."""
         if self._reporting is not None:
             self._reporting.cancel()
             self._reporting = None
@@ -397,6 +401,7 @@ class _Link(Connection):
             self._loop.call_soon(self._lose, sessions[LOST_AT_A_TIME:])
 
     def _take(self, order: pb.RelayOrder) -> None:
+        """Forwards the leader's message to the sessions that the order names, or ends them."""
         tail = order.tail
         if order.tail_number:
             if tail:
@@ -415,6 +420,7 @@ class _Link(Connection):
                 session.notify(head, tail)
 
     def _end(self, numbers: Iterable[int], reason: SwarmletError) -> None:
+        """Closes the numbered sessions, or the whole link if its peer no longer leads."""
         if isinstance(reason, NotLeader) and not reason.leader_address:
             # The other side no longer leads. With an address, it moves agents to another manager.
             self.abort()

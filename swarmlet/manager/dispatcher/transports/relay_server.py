@@ -63,10 +63,11 @@ class RelayedSessions:
 
     @property
     def sessions(self) -> Mapping[str, Sequence[Session]]:
-        """By the id of the manager that relays them."""
+        """The relayed sessions, by the id of the manager that relays them."""
         return {manager_id: link.sessions for manager_id, link in self._links.items()}
 
     def ended(self, link: _Link) -> None:
+        """Unregisters a closed link, unless a newer one has replaced it."""
         if self._links.get(link.manager.node_id) is link:
             del self._links[link.manager.node_id]
 
@@ -93,7 +94,7 @@ class _Link(Connection):
 
     @property
     def sessions(self) -> list[Session]:
-        return [each.session for each in self._sessions.values() if each.session is not None]
+        return [relayed.session for relayed in self._sessions.values() if relayed.session is not None]
 
     # ---- asyncio.Protocol
 
@@ -104,6 +105,7 @@ class _Link(Connection):
         self._watch()
 
     async def _accept(self) -> None:
+        """Waits until this manager leads, and then accepts the link with an empty order."""
         await self.dispatcher.begun()
         self._write(pb.RelayOrder())
 
@@ -164,6 +166,7 @@ class _Link(Connection):
             self._write(pb.RelayOrder())
 
     def _take(self, report: pb.RelayReport) -> None:
+        """Handles a relay's report: new and ended sessions, agents' messages, and flow control."""
         if not self.is_open:
             return
         for hello in report.hellos:
@@ -190,6 +193,7 @@ class _Link(Connection):
             relayed.opening = asyncio.create_task(relayed.open(hello))
 
     def _named(self, numbers: Iterable[int]) -> Iterable[_Relayed]:
+        """Returns the sessions with these numbers that still exist."""
         return [relayed for number in numbers if (relayed := self._sessions.get(number)) is not None]
 
     # ---- to the other manager
@@ -213,6 +217,7 @@ class _Link(Connection):
         self._sessions.pop(number, None)
 
     def _send(self) -> None:
+        """Writes the queued orders to the relaying manager."""
         orders, self._orders = self._orders, []
         self._order_of.clear()
         self._latest.clear()
@@ -222,6 +227,7 @@ class _Link(Connection):
         self._write(*orders)
 
     def _keep_tail(self, order: pb.RelayOrder) -> None:
+        """Replaces the order's tail by its number if the relay has cached it; else numbers the tail."""
         known = self._tails.get(order.tail)
         if known is not None:
             order.ClearField("tail")
@@ -249,6 +255,7 @@ class _Relayed:
         self.opening: asyncio.Task[None] | None = None
 
     async def open(self, hello: pb.RelayedHello) -> None:
+        """Opens the session at the dispatcher, or sends the agent the reason why none begins."""
         try:
             first = pb.AgentMessage.FromString(hello.first)
             session = await self._dispatcher.open(hello.node_id, hello.peer_address, first, self)
@@ -320,6 +327,7 @@ class _Relayed:
             self._link.notify(self._number, parts[0], parts[1] if len(parts) == 2 else b"".join(parts[1:]))
 
     def end(self) -> None:
+        """Sends the agent the reason why its session was closed."""
         session, self.session = self.session, None
         if session is None:
             # `open` then calls this again.

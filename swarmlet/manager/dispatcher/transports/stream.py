@@ -61,6 +61,7 @@ class AgentStreams:
                 stream.abort()
 
     def ended(self, stream: _Stream) -> None:
+        """Unregisters a connection that has ended."""
         self._open.pop(stream, None)
         if self._newest.get(stream.node_id) is stream:
             del self._newest[stream.node_id]
@@ -120,6 +121,7 @@ class _Stream(MessageConnection):
             self.serving.cancel()
 
     def _take(self, frame: bytes) -> None:
+        """Passes an agent's message to its session, or takes it as the first message of a new one."""
         if isinstance(self.session, RelayedSession):
             self.session.receive(frame)
             return
@@ -157,6 +159,7 @@ class _Stream(MessageConnection):
             self._streams.ended(self)
 
     async def _hold_session(self, first: pb.AgentMessage) -> None:
+        """Opens a session, waits for its end, and raises the error that ended it, if any."""
         session = await self._relay.open(self.node_id, self._peer_address, first, self)
         if session is None:
             return
@@ -176,7 +179,7 @@ class _Stream(MessageConnection):
             session.close()
 
     def _refuse(self, reason: NotLeader) -> None:
-        """Tells who leads, and waits for the next hello."""
+        """Sends the agent the leader's address, and prepares the connection for the next hello."""
         self._has_served = True
         self._first = self._loop.create_future()
         self._send_close_reason(reason)
