@@ -470,10 +470,9 @@ class Agent:
     async def _send_descriptions(self, session: LinkSession) -> None:
         """Rebuilds the node's description periodically or on demand, and sends it if it changed."""
         while True:
+            interval_seconds = RUNTIME_RETRY_SECONDS if self._readiness.is_in_doubt else DESCRIBE_SECONDS
             with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    RUNTIME_RETRY_SECONDS if self._readiness.is_in_doubt else DESCRIBE_SECONDS
-                ):
+                async with asyncio.timeout(interval_seconds):
                     await self._describe_again.wait()
             before = self._description
             await self._describe()

@@ -357,7 +357,8 @@ class ManagerClient:
 
     async def _connect_ahead(self, address: str) -> _Connection | None:
         """Opens a standby connection; None if the selected transport is unavailable or has changed."""
-        connection = await (self._connect_stream if self._uses_stream else self._connect_grpc)(address)
+        connect = self._connect_stream if self._uses_stream else self._connect_grpc
+        connection = await connect(address)
         if connection is not None and not self._is_wanted(connection):
             # The transport has changed meanwhile.
             connection.abort()

@@ -81,9 +81,8 @@ class UsageMeter:
                 for machine in self._worker.machines()
                 if machine.task.service_id in self._service_ids and not machine.task.one_off
             ]
-            samples = await measure_tasks(
-                [machine for machine in scaled if machine.status.state == pb.TASK_STATE_RUNNING][:TASKS_MAX]
-            )
+            running = [machine for machine in scaled if machine.status.state == pb.TASK_STATE_RUNNING]
+            samples = await measure_tasks(running[:TASKS_MAX])
             self._before = {task_id: sample for task_id, (_, sample) in samples.items()}
             if before or samples:
                 used = {
@@ -127,9 +126,11 @@ async def _poll(machine: TaskMachine) -> _Seen | None:
 
 def _cpus_used(before: _Seen, now: _Seen) -> float:
     """Returns the average number of CPUs used between two measurements."""
+    before_at, before_usage = before
+    now_at, now_usage = now
     # The total falls if it no longer includes processes that have ended.
-    used_seconds = max(0.0, now[1].cpu_seconds - before[1].cpu_seconds)
-    return used_seconds / (now[0] - before[0]) if now[0] > before[0] else 0.0
+    used_seconds = max(0.0, now_usage.cpu_seconds - before_usage.cpu_seconds)
+    return used_seconds / (now_at - before_at) if now_at > before_at else 0.0
 
 
 def name_of(task: pb.Task) -> str:

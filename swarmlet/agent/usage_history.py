@@ -106,13 +106,13 @@ class UsageHistory:
     async def _measure(self) -> dict[str, list[float]]:
         """Returns, by service, the CPU seconds since the last call and the bytes of memory."""
         started = (pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING)
-        machines = [machine for machine in self._worker.machines() if machine.status.state in started][
-            :TASKS_MAX
-        ]
+        machines = [machine for machine in self._worker.machines() if machine.status.state in started]
+        machines = machines[:TASKS_MAX]
         before, self._cpu_seconds = self._cpu_seconds, dict.fromkeys(machine.task.id for machine in machines)
         used: defaultdict[str, list[float]] = defaultdict(lambda: [0.0, 0.0])
         for start in range(0, len(machines), _AT_ONCE):
-            for task, (_, usage) in (await measure_tasks(machines[start : start + _AT_ONCE])).values():
+            samples = await measure_tasks(machines[start : start + _AT_ONCE])
+            for task, (_, usage) in samples.values():
                 # All that a new task has used falls into this sample.
                 earlier = before.get(task.id, 0.0)
                 self._cpu_seconds[task.id] = usage.cpu_seconds

@@ -106,16 +106,20 @@ class Worker:
             self._publish_ipv6 = assignments.publish_ipv6
             self._secrets.clear()
             self._configs.clear()
-        _update(self._secrets, assignments.removed_secret_ids, {s.id: s for s in assignments.secrets})
-        _update(self._configs, assignments.removed_config_ids, {c.id: c for c in assignments.configs})
-        services = {s.service_id: with_ipv6_addresses(s) for s in assignments.services}
+        secrets = {secret.id: secret for secret in assignments.secrets}
+        _update(self._secrets, assignments.removed_secret_ids, secrets)
+        configs = {config.id: config for config in assignments.configs}
+        _update(self._configs, assignments.removed_config_ids, configs)
+        services = {service.service_id: with_ipv6_addresses(service) for service in assignments.services}
         _update(self._services, assignments.removed_service_ids, services)
         for change in assignments.changed_services:
             entry = self._services.get(change.service_id)
             if entry is not None:
                 self._services[change.service_id] = changed_entry(entry, change)
-        _update(self._networks, assignments.removed_network_ids, {n.id: n for n in assignments.networks})
-        _update(self._nodes, assignments.removed_node_ids, {n.node_id: n for n in assignments.nodes})
+        networks = {network.id: network for network in assignments.networks}
+        _update(self._networks, assignments.removed_network_ids, networks)
+        nodes = {node.node_id: node for node in assignments.nodes}
+        _update(self._nodes, assignments.removed_node_ids, nodes)
         self.services_digest = assignments.services_digest or self.services_digest
         self.nodes_digest = assignments.nodes_digest or self.nodes_digest
         if assignments.HasField("overlay_keys"):
@@ -209,10 +213,8 @@ class Worker:
             return
         # Managers add the volumes that they have claimed for its slot since it started.
         machine.task.unnamed_volumes.extend(task.unnamed_volumes[len(machine.task.unnamed_volumes) :])
-        machine.task.stop_signal, machine.task.stop_grace_period_ns = (
-            task.stop_signal,
-            task.stop_grace_period_ns,
-        )
+        machine.task.stop_signal = task.stop_signal
+        machine.task.stop_grace_period_ns = task.stop_grace_period_ns
         if task.expected_ports != machine.task.expected_ports:
             machine.task.expected_ports.CopyFrom(task.expected_ports)
             self._note(machine)

@@ -222,14 +222,17 @@ def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, str, Tas
     While a route moves, two services have it. The one with tasks for it serves; of two such, the guarded one.
     """
     candidates = defaultdict(list)
-    for service in (each for each in table.services if each.routes):
+    for service in table.services:
+        if not service.routes:
+            continue
         tasks = list(_tasks(service, pb.ENDPOINT_STATE_ACTIVE, table.ingress_id))
         for route in real_routes(service):
             serves = not route.target_port or any(target_in_endpoint(route, task) for task, _ in tasks)
             rank = (serves, is_guarded(route), service.service_id)
             candidates[route_name(route)].append((rank, route, service.service_name, tasks))
-    for each in candidates.values():
-        yield max(each, key=itemgetter(0))[1:]
+    for competitors in candidates.values():
+        highest_ranked = max(competitors, key=itemgetter(0))
+        yield highest_ranked[1:]
 
 
 def _route_balancer(route: pb.Route, service_name: str, tasks: Tasks, transports: Json) -> Json:

@@ -216,7 +216,8 @@ class Routers:
             await self._until(lambda: self._has_credentials)
             return
         if not self._has_credentials:
-            (self._certificates, self._thumbprint, self._passwords), self._has_credentials = found, True
+            self._certificates, self._thumbprint, self._passwords = found
+            self._has_credentials = True
 
     async def _apply_config(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
         """Writes the configuration, and returns whether the router has loaded it in time."""

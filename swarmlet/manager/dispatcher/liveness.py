@@ -269,7 +269,8 @@ class Liveness:
             for candidate_id in heard
             if candidate_id in self._excused or self._deadlines[candidate_id] <= overdue
         ]
-        if extension_seconds <= 0 or len(silent) < 2 or 2 * len(silent) <= len(expected):
+        are_most_silent = len(silent) >= 2 and 2 * len(silent) > len(expected)
+        if extension_seconds <= 0 or not are_most_silent:
             return
         self._suspects_own_link = True
         for node_id in silent:

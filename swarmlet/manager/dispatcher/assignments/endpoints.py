@@ -247,6 +247,6 @@ def endpoint_facts(task: pb.Task) -> object:
         task.evicted,
         _has_begun(task),
         _readiness_of(task),
-        [a.SerializeToString() for a in task.status.endpoint_addresses],
-        [(a.network.id, list(a.addresses)) for a in task.networks_attachments],
+        [address.SerializeToString() for address in task.status.endpoint_addresses],
+        [(attachment.network.id, list(attachment.addresses)) for attachment in task.networks_attachments],
     )

@@ -137,9 +137,8 @@ class NetworkAssignments:
             task = self._source.store.view.tasks.get(task_id)
             # A task that was removed may have been on any network that the agent was told of.
             attachments = task.networks_attachments if task is not None else ()
-            touched.update(
-                dict.fromkeys([attachment.network.id for attachment in attachments] or self._networks)
-            )
+            network_ids = [attachment.network.id for attachment in attachments]
+            touched.update(dict.fromkeys(network_ids or self._networks))
         affected = dict.fromkeys(services_changed)
         if touched:
             for network_id in self._send_networks(assignments, touched):
@@ -230,9 +229,8 @@ class NetworkAssignments:
     def _send_overlay_keys(self, assignments: pb.Assignments) -> None:
         """Adds the overlay keys if they changed. Only a node on an encrypted network gets any."""
         sent = (network for network_id, (network, _) in self._networks.items() if network_id in self.on)
-        desired = (
-            self._source.networks.keys() if any(networks.is_encrypted(overlay) for overlay in sent) else b""
-        )
+        needs_keys = any(networks.is_encrypted(overlay) for overlay in sent)
+        desired = self._source.networks.keys() if needs_keys else b""
         if desired != self._overlay_keys:
             self._overlay_keys = desired
             assignments.overlay_keys.MergeFromString(desired)
@@ -241,8 +239,9 @@ class NetworkAssignments:
     def _own_part(self, view: Tables, network_id: str) -> bytes:
         """Returns the node's address share and leases on the network, as a serialised Network."""
         node = view.nodes.get(self._node_id) or pb.Node()
-        share = next((each for each in node.shares if each.network_id == network_id), None)
-        leases = [each for each in node.leases if each.network_id == network_id]
+        shares = (share for share in node.shares if share.network_id == network_id)
+        share = next(shares, None)
+        leases = [lease for lease in node.leases if lease.network_id == network_id]
         return pb.Network(share=share, leases=leases).SerializeToString()
 
     def _send_services(

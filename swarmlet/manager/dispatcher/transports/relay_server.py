@@ -312,7 +312,7 @@ class _Relayed:
             self._dispatcher.expect_back(self.session)
         self.close()
 
-    # ---- session.Outlet
+    # ---- session.MessageSink
 
     @property
     def is_full(self) -> bool:
@@ -324,7 +324,8 @@ class _Relayed:
         if len(parts) == 1:
             self._link.notify(self._number, None, parts[0])
         else:
-            self._link.notify(self._number, parts[0], parts[1] if len(parts) == 2 else b"".join(parts[1:]))
+            tail = parts[1] if len(parts) == 2 else b"".join(parts[1:])
+            self._link.notify(self._number, parts[0], tail)
 
     def end(self) -> None:
         """Sends the agent the reason why its session was closed."""
