@@ -152,7 +152,10 @@ class Convergence:
         return max(failed, key=lambda task: (not task.status.interrupted, age_order(task)), default=None)
 
     def take(self, event: pb.WatchEvent) -> None:
-        """Applies an event; ignores those of other services. Raises NotConverged if it was removed."""
+        """Applies a watch event, unless it is another service's.
+
+        Raises NotConverged if the service was removed.
+        """
         is_gone = event.kind == pb.CHANGE_KIND_DELETE
         match event.object.WhichOneof("object"):
             case "task" if event.object.task.service_id == self.service_id and not event.object.task.one_off:
@@ -206,7 +209,7 @@ class Convergence:
         return status
 
     def lets_dependents_start(self, status: ConvergenceStatus) -> bool:
-        """Whether its tasks are healthy, or complete if it is a job, and not those of a rollback."""
+        """Whether dependents may start: the tasks are healthy or complete, and no update has failed."""
         return not self.has_failed and (status.is_over or (status.all_up and not status.stopping))
 
     def _waits_for_user(self, service: pb.Service) -> bool:
@@ -230,6 +233,7 @@ class Convergence:
         return ConvergenceStatus(service, {}, 0, gate=step, is_before_start=True)
 
     def _check_rollout(self, service: pb.Service) -> None:
+        """Records the update's progress. Raises NotConverged once it is paused or its rollback has ended."""
         status = service.update_status
         self._has_rolled |= status.state in ROLLING and service.gate.stage != pb.ROLLOUT_STAGE_PRE_START
         is_later = service.spec_version.index > self._change.spec_version.index
@@ -253,9 +257,9 @@ class Convergence:
             raise NotConverged(f"{self._cause}. Service {self.name} was changed again during its rollback")
 
     def _cause_of(self, status: pb.UpdateStatus) -> str:
-        """Words what failed, and why: the managers' message, with the service's name in front once.
+        """Returns why the update failed: the managers' message, with the service's name in front once.
 
-        Those of the first release say no more than the task's id, so the task's error is shown instead.
+        Managers of the first release give only the task's id, so the task's error is shown instead.
         """
         if status.message.startswith((f"{self.name}.", f"{self.name} on ", f"{self.name}: ")):
             return status.message
@@ -267,17 +271,18 @@ class Convergence:
     def _compute_status(
         self, service: pb.Service, now: float, *, of_all_revisions: bool
     ) -> ConvergenceStatus:
+        """Evaluates every slot, and returns the slots with the number that the service should have."""
         mode = service.spec.mode
         by_key = self._current_slots(service, of_all_revisions=of_all_revisions)
         note, stopping = "", []
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
-                fit = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
+                eligible = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
                 if is_job(mode):
-                    fit |= {key for key, slot in by_key.items() if slot.phase is Phase.DONE}
-                by_key = {key: slot for key, slot in by_key.items() if key in fit}
-                total = len(fit)
+                    eligible |= {key for key, slot in by_key.items() if slot.phase is Phase.DONE}
+                by_key = {key: slot for key, slot in by_key.items() if key in eligible}
+                total = len(eligible)
                 note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
             case "replicated_job":
                 total = mode.replicated_job.total_completions
@@ -301,7 +306,7 @@ class Convergence:
         return node is not None and node.status.state != pb.NODE_STATE_DOWN
 
     def _current_slots(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, SlotTasks]:
-        """The slots that have tasks of the service's spec, with only those."""
+        """Groups the up-to-date tasks by slot, or the tasks of any revision with `of_all_revisions`."""
         revision = Revision(service, lambda node_id: self._nodes().get(node_id))
 
         def is_up_to_date(task: pb.Task) -> bool:
@@ -373,6 +378,7 @@ class Convergence:
         return slot
 
     def _step_of(self, task: pb.Task) -> str:
+        """Describes the task's state and, if it waits on a node, that node and the cause."""
         wait = wait_of(task, self._stopping, self._hostname)
         if wait is None or not wait.hostname:
             return state_of(task)
@@ -380,7 +386,7 @@ class Convergence:
         return f"{word} on {wait.hostname} {reported if wait.is_routine else f'({wait.cause})'}".rstrip()
 
     def _is_too_slow(self, task: pb.Task) -> bool:
-        """Whether the user's timeout also limits this task, although nothing is wrong with it."""
+        """Whether the wait timeout applies to this task even though it reports no error."""
         return self._timeout.is_for_all or task.status.state < pb.TASK_STATE_PREPARING
 
     def _running_seconds(self, task: pb.Task, now: float) -> float:
@@ -400,6 +406,7 @@ class Convergence:
         return self._nodes().get(node_id, pb.Node()).description.hostname or node_id[:12]
 
     def _is_over(self, status: ConvergenceStatus, now: float) -> bool:
+        """Whether the wait can end: all slots have settled or are excused. Also sets `status.unplaced`."""
         service = status.service
         if service.update_status.state in ROLLING or self._cause or status.stopping:
             return False
@@ -419,9 +426,14 @@ class Convergence:
         return not Revision(service, lambda node_id: self._nodes().get(node_id)).is_outdated(slot.task)
 
     def _unplaced(self, status: ConvergenceStatus) -> str:
-        """Returns the text for `ConvergenceStatus.unplaced`; empty unless all other slots are settled."""
-        left = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
-        is_waiting = all(s.task.status.state < pb.TASK_STATE_ASSIGNED and s.trouble for s in left.values())
+        """Describes the slots that had no node before the command, and still have none.
+
+        Returns an empty text unless all other slots are settled.
+        """
+        unsettled = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
+        is_waiting = all(
+            slot.task.status.state < pb.TASK_STATE_ASSIGNED and slot.trouble for slot in unsettled.values()
+        )
         if (
             not is_waiting
             or not status.up
@@ -433,9 +445,9 @@ class Convergence:
         earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
         # An update that completes has taken no slot's node away. Without one, only an outage is an excuse.
         excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
-        if not left.keys() <= excused - {slot_of(task) for task in tasks if is_running(task)}:
+        if not unsettled.keys() <= excused - {slot_of(task) for task in tasks if is_running(task)}:
             return ""
-        return format_failures(together((slot.name, slot.trouble) for slot in left.values()))
+        return format_failures(together((slot.name, slot.trouble) for slot in unsettled.values()))
 
     def _is_on_lost_node(self, task: pb.Task) -> bool:
         node = self._nodes().get(task.node_id)
@@ -464,15 +476,17 @@ class Convergence:
             raise NotConverged(format_failures(together((slot.name, slot.trouble) for slot in given_up)))
 
     def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
-        """Records what is wrong. Raises NotConverged after too long without progress."""
+        """Sets `status.troubles`. Raises GaveUp after too long without progress."""
         if late := [
-            t for t in status.stopping if now - self._progress_at >= grace_of(t) + self._timeout.seconds
+            task
+            for task in status.stopping
+            if now - self._progress_at >= grace_of(task) + self._timeout.seconds
         ]:
             names = [self._name_of(task) for task in late]
             raise GaveUp(self.name, {"it has not stopped": names}, self._timeout, is_new=True)
         pairs = [(slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble]
         status.troubles = together(pairs)
-        courses = [self._courses[key] for key in status.slots]
+        histories = [self._courses[key] for key in status.slots]
         wait = status.service.budget_wait
         if not wait.is_stalled:
             if wait.reason != self._awaited:
@@ -481,14 +495,16 @@ class Convergence:
             self._stalled_since = None
         elif self._stalled_since is None:
             self._stalled_since = now
-        troubled = (self._stalled_since, *(course.troubled_since for course in courses))
+        troubled = (self._stalled_since, *(history.troubled_since for history in histories))
         since = min((at for at in troubled if at is not None), default=None)
         if since is None and self._lacks_tasks(status):
             since = self._progress_at
         if since is None or now - max(since, self._progress_at) < self._timeout.seconds:
             return
         slow = [
-            (s.name, s.trouble or self._step_of(s.task)) for s in status.slots.values() if not s.is_settled
+            (slot.name, slot.trouble or self._step_of(slot.task))
+            for slot in status.slots.values()
+            if not slot.is_settled
         ]
         if wait.reason:
             # A task that is only prepared has no fault of its own.
@@ -512,11 +528,13 @@ def monitor_of(service: pb.Service) -> float:
 
 
 def _has_failed_with_log(task: pb.Task) -> bool:
+    """Whether the task failed, was evicted or was not ready in time, so that its log may show why."""
     has_ended = has_failed(task) and task.status.state != pb.TASK_STATE_REJECTED
     return has_ended or task.evicted or task.status.not_ready.is_overdue
 
 
 def _describe_problem(slot: Slot, failed: pb.Task | None) -> str:
+    """Describes how the `failed` task ended, or else any error of the slot's current task."""
     task = slot.task
     if failed is not None:
         return f"{describe_outcome(failed, is_given_up=slot.phase is Phase.GIVEN_UP)}: {reason_of(failed)}"

@@ -11,7 +11,7 @@ from swarmlet.rules.routes.router import availability_for, why_no_routes
 
 
 def exclusion_reason(service: pb.Service, node: pb.Node) -> str:
-    """Why a global service has no task on the node."""
+    """Returns why a global service gets no task on the node, such as "drained"; empty if it gets one."""
     if node.status.state == pb.NODE_STATE_DOWN:
         return "down"
     endpoint = service.spec.endpoint_spec
@@ -22,11 +22,18 @@ def exclusion_reason(service: pb.Service, node: pb.Node) -> str:
     if availability_for(node, endpoint) == pb.NODE_AVAILABILITY_PAUSE:
         return describe_fault(node) or "paused"
     constraints = service.spec.task_template.placement.constraints
-    return next((f"not satisfying {each}" for each in constraints if not node_matches([each], node)), "")
+    return next(
+        (
+            f"not satisfying {constraint}"
+            for constraint in constraints
+            if not node_matches([constraint], node)
+        ),
+        "",
+    )
 
 
 def why_none(service: pb.Service, nodes: Iterable[pb.Node]) -> str:
-    """Counts the nodes by their objection."""
-    objections = [exclusion_reason(service, node) for node in nodes]
-    counts = {text: objections.count(text) for text in objections}
+    """Returns why no node runs a global service, as counts such as "2 drained, 1 down"."""
+    reasons = [exclusion_reason(service, node) for node in nodes]
+    counts = {text: reasons.count(text) for text in reasons}
     return ", ".join(f"{count} {text}" for text, count in counts.items()) or "the swarm has no nodes"

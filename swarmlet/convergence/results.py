@@ -94,6 +94,7 @@ class ConvergenceStatus:
 
     @property
     def up(self) -> int:
+        """The number of slots that are up."""
         return sum(slot.is_up for slot in self.slots.values())
 
     @property
@@ -112,14 +113,19 @@ class ConvergenceStatus:
 
 
 def failure_message(services: Sequence[GaveUp], see: str) -> str:
-    """Lists every reason once, then what happens to the services. `see` is the command that shows them."""
-    pairs = [(name, reason) for each in services for reason, names in each.reasons.items() for name in names]
-    names = [each.name for each in services]
+    """Returns the error for services whose wait timed out: each reason once, then advice.
+
+    `see` is the command that shows the services' tasks.
+    """
+    pairs = [
+        (name, reason) for service in services for reason, names in service.reasons.items() for name in names
+    ]
+    names = [service.name for service in services]
     text = (
         f"{format_failures(together(pairs), at_least=len(services))}\n"
         f"Gave up waiting for {plural(len(names), 'service')} {', '.join(names)} after {services[0].after} "
         f"without progress (--wait-timeout). The cluster keeps trying: see `swarmlet {see}`"
     )
-    if all(each.is_new for each in services):
+    if all(service.is_new for service in services):
         return text
     return f"{text}, or go back with `swarmlet service rollback {names[0] if len(names) == 1 else 'SERVICE'}`"

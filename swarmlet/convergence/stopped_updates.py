@@ -7,6 +7,7 @@ from swarmlet.api.updatestate import cannot_roll_back
 
 
 def describe_gate(service: pb.Service) -> str:
+    """Returns the message for an update that is held at its canaries, or still paused."""
     status = service.update_status
     if status.state == pb.UPDATE_STATE_HELD:
         return status.message
@@ -14,6 +15,7 @@ def describe_gate(service: pb.Service) -> str:
 
 
 def remedy_for_pause(service: pb.Service) -> str:
+    """Returns advice on which command to run after the service's update has paused."""
     name = service.spec.name
     if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
@@ -29,6 +31,6 @@ def remedy_for_pause(service: pb.Service) -> str:
 
 
 def ending(status: pb.UpdateStatus) -> str:
-    """Ends the sentence with the cause, and adds the output of a pre_start step that has failed."""
+    """Returns the text that follows a failure's cause: a full stop, and any output of a failed pre_start."""
     lines = "".join(f"  | {line}\n" for line in status.output.splitlines())
     return f". Its output ends with:\n{lines}" if lines else ". "

@@ -76,7 +76,7 @@ def _ready(task: pb.Task) -> Check:
 
 
 def is_inactive_for(task: pb.Task, account: NodeInfo) -> bool:
-    """Whether the node refuses the task because it is drained or paused, and not for a fault."""
+    """Whether the node refuses the task because the node is drained or paused, and not for a fault."""
     return any(lacking in _STANDINGS.values() for lacking in _ready(task)(account))
 
 
@@ -88,9 +88,9 @@ def _plugins(task: pb.Task) -> Check | None:
         if mount.type == pb.MOUNT_TYPE_VOLUME
     }
     needed |= {
-        ("Network", networks.driver_of(each.network.spec))
-        for each in task.networks_attachments
-        if networks.is_node_local(each.network)
+        ("Network", networks.driver_of(attachment.network.spec))
+        for attachment in task.networks_attachments
+        if networks.is_node_local(attachment.network)
     }
     needed |= {("Log", task.spec.log_driver.name)}
     needed -= _WITHOUT_PLUGIN
@@ -126,7 +126,7 @@ def _version(task: pb.Task) -> Check | None:
         levels["project folders"] = PROJECT_FOLDERS_LEVEL
         if saved_files(container):
             levels["writable files of a project"] = SAVED_FILES_LEVEL
-    for network in (each.network for each in task.networks_attachments):
+    for network in (attachment.network for attachment in task.networks_attachments):
         level = NETWORK_OPTIONS_LEVEL if network.spec.config_from.network else 0
         if level := max(level, network.node_feature_level):
             levels[f'network "{network.spec.name}"'] = level
@@ -149,7 +149,9 @@ def _folders(task: pb.Task) -> Check | None:
 
 def _network_configuration(task: pb.Task) -> Check | None:
     """Checks that the node has the task's config-only networks."""
-    templates = sorted({each.network.spec.config_from.network for each in task.networks_attachments} - {""})
+    templates = sorted(
+        {attachment.network.spec.config_from.network for attachment in task.networks_attachments} - {""}
+    )
 
     def check(account: NodeInfo) -> Collection[str]:
         known = account.node.description.engine.config_networks
@@ -159,10 +161,10 @@ def _network_configuration(task: pb.Task) -> Check | None:
 
 
 def _overlays(task: pb.Task) -> Check | None:
-    """Checks that a container's node has the networks that the task is on."""
+    """Checks that the node supports overlay networks, if the task is attached to one besides ingress."""
     is_needed = any(
-        not networks.is_node_local(each.network) and not each.network.spec.ingress
-        for each in task.networks_attachments
+        not networks.is_node_local(attachment.network) and not attachment.network.spec.ingress
+        for attachment in task.networks_attachments
     )
 
     def check(account: NodeInfo) -> Collection[str]:
@@ -181,7 +183,11 @@ def _encryption(task: pb.Task) -> Check | None:
             reason = reason or networks.UNENCRYPTED_TASKS
         return [reason] if reason else ()
 
-    return check if any(networks.is_encrypted(each.network) for each in task.networks_attachments) else None
+    return (
+        check
+        if any(networks.is_encrypted(attachment.network) for attachment in task.networks_attachments)
+        else None
+    )
 
 
 def _routes(task: pb.Task) -> Check | None:
@@ -205,7 +211,11 @@ def _constraints(task: pb.Task) -> Check | None:
             constraints[expression] = None
 
     def check(account: NodeInfo) -> Collection[str]:
-        return [text for text, c in constraints.items() if c is None or not c.matches(account.node)]
+        return [
+            text
+            for text, constraint in constraints.items()
+            if constraint is None or not constraint.matches(account.node)
+        ]
 
     return check if constraints else None
 
@@ -222,7 +232,7 @@ def _platform(task: pb.Task) -> Check | None:
         has_os, has_architecture = normal(account.node.description.platform)
         if any(os in ("", has_os) and cpu in ("", has_architecture) for os, cpu in platforms):
             return ()
-        return [f"the image is for {', '.join('/'.join(filter(None, each)) for each in platforms)}"]
+        return [f"the image is for {', '.join('/'.join(filter(None, platform)) for platform in platforms)}"]
 
     return check if platforms else None
 
@@ -247,7 +257,7 @@ def _current_volumes(task: pb.Task) -> Check | None:
 
 
 def _resources(task: pb.Task) -> Check | None:
-    """Checks that what the task reserves is not reserved by others."""
+    """Checks that the node has enough unreserved CPU, memory and generic resources for the task."""
     reserved = task.spec.resources.reservations
     nano_cpus = reserved.nano_cpus
     memory_bytes = reserved.memory_bytes
@@ -320,7 +330,14 @@ FILTERS = (
     Filter("host_port", "host-mode port already in use on {}", _host_ports),
     Filter("max_replicas", "max replicas per node limit exceed on {}", _max_replicas),
 )
-REASONS = (NOT_YET, NO_NETWORK, NO_NODES, VOLUME, NODE_DOWN, *dict.fromkeys(each.reason for each in FILTERS))
+REASONS = (
+    NOT_YET,
+    NO_NETWORK,
+    NO_NODES,
+    VOLUME,
+    NODE_DOWN,
+    *dict.fromkeys(node_filter.reason for node_filter in FILTERS),
+)
 
 
 def reason_of(task: pb.Task) -> str:
@@ -332,54 +349,62 @@ def reason_of(task: pb.Task) -> str:
 
 
 class Pipeline:
-    """All filters that concern one task, in order; counts what each turned away."""
+    """The filters that apply to one task, in order, with counts of the nodes that each has rejected."""
 
     def __init__(self, task: pb.Task, filters: Sequence[Filter] = FILTERS) -> None:
-        checks = ((each, each.check_for(task)) for each in filters)
-        self._checks = [(by, check) for by, check in checks if check is not None]
+        checks = ((node_filter, node_filter.check_for(task)) for node_filter in filters)
+        self._checks = [(node_filter, check) for node_filter, check in checks if check is not None]
         self._refused: Counter[Filter] = Counter()
         self._lacking: defaultdict[Filter, Counter[str]] = defaultdict(Counter)
 
     def passes(self, account: NodeInfo) -> bool:
-        for by, check in self._checks:
+        """Whether the node passes all filters. Records the first rejection for `explain`."""
+        for node_filter, check in self._checks:
             if lacking := check(account):
-                self._refused[by] += 1
-                self._lacking[by].update(lacking)
+                self._refused[node_filter] += 1
+                self._lacking[node_filter].update(lacking)
                 return False
         return True
 
     def rejection_reason(self, account: NodeInfo) -> str:
         """Why this node cannot run the task; empty if it can."""
-        for by, check in self._checks:
+        for node_filter, check in self._checks:
             if lacking := ", ".join(check(account)):
-                is_away = by.check_for is _ready
-                return f"the node is {lacking}" if is_away else f"{by.message.format('that node')}: {lacking}"
+                is_unavailable = node_filter.check_for is _ready
+                return (
+                    f"the node is {lacking}"
+                    if is_unavailable
+                    else f"{node_filter.message.format('that node')}: {lacking}"
+                )
         return ""
 
     def explain(self) -> tuple[str, str]:
         """Why no node was found, as text and as one of REASONS; begins with what excluded most nodes."""
-        refused = [by for by, _ in self._checks if self._refused[by]]
+        refused = [node_filter for node_filter, _ in self._checks if self._refused[node_filter]]
         if not refused:
             return "no suitable node", NO_NODES
-        refused.sort(key=lambda each: -self._refused[each])
+        refused.sort(key=lambda node_filter: -self._refused[node_filter])
         return f"no suitable node ({'; '.join(map(self._explain, refused))})", refused[0].reason
 
-    def _explain(self, by: Filter) -> str:
+    def _explain(self, node_filter: Filter) -> str:
         """What the nodes that a filter excluded lack, and how many of them lack it if not all do."""
-        count = self._refused[by]
+        count = self._refused[node_filter]
         # Nodes are checked in an order that changes with their tasks; the message must not.
-        lacking = self._lacking[by].most_common()
-        lacking.sort(key=lambda each: (-each[1], each[0] if each[1] < count else ""))
-        wants = [want if n == count else f"{want} ({_nodes(n)})" for want, n in lacking]
-        return f"{by.message.format(_nodes(count))}: {', '.join(wants)}"
+        lacking = self._lacking[node_filter].most_common()
+        lacking.sort(key=lambda entry: (-entry[1], entry[0] if entry[1] < count else ""))
+        wants = [
+            want if node_count == count else f"{want} ({_nodes(node_count)})" for want, node_count in lacking
+        ]
+        return f"{node_filter.message.format(_nodes(count))}: {', '.join(wants)}"
 
 
 def _nodes(count: int) -> str:
+    """Returns "1 node" or "N nodes"."""
     return "1 node" if count == 1 else f"{count} nodes"
 
 
 def _size(count_bytes: int) -> str:
     """Formats a size as in reservations: 512MiB, 1.5GiB."""
     units = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B"))
-    unit, name = next(u for u in units if count_bytes >= u[0])
+    unit, name = next(candidate for candidate in units if count_bytes >= candidate[0])
     return f"{count_bytes / unit:.4g}{name}"

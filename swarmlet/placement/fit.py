@@ -11,9 +11,11 @@ from swarmlet.placement.node_set import NodeInfo
 
 NetworkLookup = Callable[[str], pb.Network | None]
 
-ROOM_FILTERS = tuple(each for each in FILTERS if each.reason in ("resources", "host_port", "max_replicas"))
+ROOM_FILTERS = tuple(
+    node_filter for node_filter in FILTERS if node_filter.reason in ("resources", "host_port", "max_replicas")
+)
 """What tasks compete for. A task that runs already needs nothing else of the filters."""
-NEW_DATA_FILTERS = tuple(each for each in FILTERS if each.reason != "superseded")
+NEW_DATA_FILTERS = tuple(node_filter for node_filter in FILTERS if node_filter.reason != "superseded")
 """For a node that is about to get a volume's data, which replaces any superseded copy that it has."""
 
 
@@ -44,7 +46,7 @@ def why_unfit(
 
 
 def why_unfit_now(account: NodeInfo, task: pb.Task, *, filters: Sequence[Filter] = FILTERS) -> str:
-    """Says why the node cannot run the task beside those that its account has; empty if it can."""
+    """Says why the node cannot run the task in addition to its current tasks; empty if it can."""
     reason = Pipeline(task, filters).rejection_reason(account)
     hostname = account.node.description.hostname
     return f"service {task.service_name} cannot run on {hostname} ({reason})" if reason else ""
@@ -58,7 +60,10 @@ def why_never_fit(
 
 
 def room_for(node: pb.Node, tasks: Sequence[pb.Task], beside: Iterable[pb.Task]) -> Room:
-    """Ranks a node that could run each of the tasks. `beside` are the others that it has."""
+    """Returns whether the tasks fit the node together now, only if it were empty, or only one by one.
+
+    The node must be able to run each task alone. `beside` are the node's other tasks.
+    """
     if not why_unfit(node, tasks, beside=beside):
         return Room.NOW
     return Room.ONE_BY_ONE if why_unfit(node, tasks) else Room.WHEN_EMPTY

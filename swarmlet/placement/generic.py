@@ -34,16 +34,17 @@ class ResourcePool:
                 self._amounts[resource.discrete.kind] -= sign * resource.discrete.value
 
     def has(self, kind: str, amount: int) -> bool:
+        """Whether at least `amount` resources of this kind are free."""
         return self._amounts.get(kind, 0) >= amount or len(self._free_names(kind)) >= amount
 
     def choose(self, desired: Mapping[str, int]) -> list[pb.GenericResource]:
-        """The resources for a task; call it only if `has` returns True for each kind."""
+        """Selects free resources for a task, without reserving them. `has` must be true for each kind."""
         chosen: list[pb.GenericResource] = []
         for kind, amount in desired.items():
             if kind in self._names:
                 names = self._free_names(kind)[:amount]
                 chosen.extend(
-                    pb.GenericResource(named=pb.NamedGenericResource(kind=kind, value=n)) for n in names
+                    pb.GenericResource(named=pb.NamedGenericResource(kind=kind, value=name)) for name in names
                 )
             else:
                 discrete = pb.DiscreteGenericResource(kind=kind, value=amount)

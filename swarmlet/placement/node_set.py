@@ -43,6 +43,7 @@ class Usage(NamedTuple):
 
     @classmethod
     def of(cls, task: pb.Task, generic: Sequence[pb.GenericResource]) -> Usage:
+        """Returns what the task reserves, with `generic` as its assigned generic resources."""
         reserved = task.spec.resources.reservations
         counts = (is_to_run(task.desired_state) or task.may_return) and not task.one_off
         return cls(
@@ -85,7 +86,7 @@ class NodeInfo:
         self.update(tasks)
 
     def update(self, tasks: Iterable[pb.Task]) -> None:
-        """Books what has changed since the last call; `tasks` are all that the node has now."""
+        """Updates the node's usage for the tasks that have changed. `tasks` are all that the node has now."""
         before = self._versions
         self._versions = {}
         for task in tasks:
@@ -98,6 +99,7 @@ class NodeInfo:
             self._remove(task_id)
 
     def _add(self, task_id: str, task: pb.Task) -> None:
+        """Records the resources that a task occupies, or its failure."""
         if is_occupying(task):
             self._usages[task_id] = usage = Usage.of(task, task.assigned_generic_resources)
             self._adjust_reserved(usage, 1)
@@ -110,6 +112,7 @@ class NodeInfo:
                 self._rejected_services[task_id] = task.service_id
 
     def _remove(self, task_id: str) -> None:
+        """Frees a task's resources, and forgets its failure."""
         self._failures.pop(task_id, None)
         self._oom_killed.discard(task_id)
         self._rejected_services.pop(task_id, None)
@@ -117,7 +120,7 @@ class NodeInfo:
             self._adjust_reserved(usage, -1)
 
     def reserve(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
-        """Books what the task would use here, so that no other task gets it."""
+        """Reserves the task's resources and host ports on this node, until `release`."""
         usage = Usage.of(task, self.generic.choose(wanted_by(task)))
         self._adjust_reserved(usage, 1)
         if not takes_place_of:
@@ -134,7 +137,7 @@ class NodeInfo:
 
     @contextmanager
     def without(self, tasks: Iterable[pb.Task]) -> Iterator[None]:
-        """The node as it is once the given tasks of it are gone, for as long as the block lasts."""
+        """Treats the resources of these tasks as free for the duration of the `with` block."""
         usages = [Usage.of(task, task.assigned_generic_resources) for task in tasks]
         for usage in usages:
             self._adjust_reserved(usage, -1)
@@ -143,6 +146,7 @@ class NodeInfo:
             self._adjust_reserved(usage, 1)
 
     def _adjust_reserved(self, usage: Usage, sign: int) -> None:
+        """Reserves a task's resources if `sign` is 1, and frees them if it is -1."""
         self.nano_cpus -= sign * usage.nano_cpus
         self.memory_bytes -= sign * usage.memory_bytes
         self.generic.reserve(usage.generic, sign)
@@ -157,7 +161,7 @@ class NodeInfo:
                 self.tasks_by_service.pop(usage.service_id)
 
     def publishes(self, port: HostPort, address: str) -> bool:
-        """Whether a task here has the port on that address of the node; if it is empty, on any."""
+        """Whether a task on this node publishes the host port on `address`; an empty address means any."""
         used = self._host_ports.get(port, Counter())
         return (used[""] + used[address] if address else used.total()) > 0
 
@@ -177,7 +181,10 @@ class NodeInfo:
         if not self._failures:
             return 0
         revision = _revision(task)
-        return sum(of == revision and now - at < FAILURES_WINDOW for of, at in self._failures.values())
+        return sum(
+            failed_revision == revision and now - failed_at < FAILURES_WINDOW
+            for failed_revision, failed_at in self._failures.values()
+        )
 
 
 @dataclass(frozen=True)
@@ -200,6 +207,7 @@ def host_ports(task: pb.Task) -> Iterator[tuple[HostPort, str]]:
 
 
 def _revision(task: pb.Task) -> _Revision:
+    """Returns the task's service id and spec version."""
     return (task.service_id, task.spec_version.index)
 
 
@@ -229,7 +237,7 @@ class NodeSet:
         """What the current pass has added to accounts; some of it may not be committed."""
 
     def refresh(self, view: Tables) -> Iterator[None]:
-        """Brings the accounts up to date for a new pass, one after the other."""
+        """Releases the last pass's reservations and updates each `NodeInfo`, yielding between the steps."""
         while self.booked:
             reservation = self.booked.pop()
             reservation.account.release(reservation)

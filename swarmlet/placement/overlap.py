@@ -100,14 +100,14 @@ def why_stays(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> str:
 
 
 def rebalance_warnings(specs: Iterable[pb.ServiceSpec]) -> list[str]:
-    """Names the services that a move would interrupt."""
+    """Returns a warning that names the single-replica services that a rebalance would interrupt, if any."""
 
     def is_interrupted(spec: pb.ServiceSpec) -> bool:
         # By the spec alone: the swarm's state may only keep further services where they are.
         view, task = Tables(), pb.Task(spec=spec.task_template)
         return bool(why_no_overlap(view, spec, task, Act.MOVE)) and not why_stays(view, spec, task)
 
-    names = sorted(each.name for each in specs if each.mode.replicated.replicas == 1 and is_interrupted(each))
+    names = sorted(spec.name for spec in specs if spec.mode.replicated.replicas == 1 and is_interrupted(spec))
     warning = (
         f"a service with one replica stops for a moment if it is moved: {', '.join(names)}. To avoid "
         "that, rebalance only other services, or use --update-order start-first for those that may run twice"
@@ -116,7 +116,9 @@ def rebalance_warnings(specs: Iterable[pb.ServiceSpec]) -> list[str]:
 
 
 def guarded_share(view: Tables, task: pb.Task, service_id: str = "") -> str:
-    """Names the task's data that other nodes can open too, but must not while it may run; empty if none.
+    """Names the task's single-writer volume or path on shared storage; empty if it has none.
+
+    Other nodes can open that data too, but must not while the task may run.
 
     No time makes that safe: a successor waits until the task's end is known, or its node is removed.
     `service_id` is the successor's, whose settings count. By default it is the task's own.
@@ -146,22 +148,29 @@ def exclude_each_other(one: pb.Task, other: pb.Task) -> bool:
 
 
 def _why_once(view: Tables, task: pb.Task) -> str:
-    """Whether a second task would repeat a job, or a migration that others wait for by the last files."""
+    """Says why the task must not run twice; empty if it may.
+
+    That is so for a job, and for a migration that other services wait for in the last deployed Compose files.
+    """
     if task.HasField("job_iteration"):
         return "it is a job"
     if task.spec.restart_policy.condition == pb.RESTART_CONDITION_ANY:
         return ""
     deployments = (revision.deployment for revision in reversed(view.history.revisions_of(task.service_id)))
-    must_complete = next((each.must_complete for each in deployments if each.key), False)
+    must_complete = next((deployment.must_complete for deployment in deployments if deployment.key), False)
     return "others wait for it to complete" if must_complete else ""
 
 
 def _why_named(task: pb.Task) -> str:
+    """Returns a reason against overlapping if the task's hostname contains its slot; else empty."""
     return "its hostname names the slot" if has_slot_hostname(task.spec) else ""
 
 
 def _has_data(view: Tables, spec: pb.ServiceSpec, task: pb.Task, node_id: str = "") -> bool:
-    """Whether the task has data that another node lacks. A folder counts if written on that node, or any."""
+    """Whether the task has data that another node lacks.
+
+    A project folder counts if it was written on `node_id` or, without that, on any node.
+    """
     if why_one_writer(spec, task.spec):
         return True
     has_storage = data_storages(view, task.spec, node_id) or unnamed_data(view, task)

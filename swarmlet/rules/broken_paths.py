@@ -26,7 +26,7 @@ class Cut(NamedTuple):
 
 
 def cuts(reports: Iterable[Report]) -> Iterator[Cut]:
-    """Yields the broken paths, each once, grouped by the end that has more of them.
+    """Yields the broken network paths between nodes, each once, grouped by the node that has more of them.
 
     A probe needs both directions, so it does not matter which end has reported a path.
     """
@@ -42,8 +42,9 @@ def cuts(reports: Iterable[Report]) -> Iterator[Cut]:
 
 
 def _grouped(peers: dict[str, set[str]], *, encrypted: bool) -> Iterator[Cut]:
+    """Yields each node's broken paths that were not yielded yet, starting with the node that has most."""
     done: set[str] = set()
-    for node_id in sorted(peers, key=lambda each: (-len(peers[each]), each)):
+    for node_id in sorted(peers, key=lambda peer_id: (-len(peers[peer_id]), peer_id)):
         if others := peers[node_id] - done:
             is_at_fault = any(len(peers[node_id]) > len(peers[other]) for other in others)
             yield Cut(node_id, frozenset(others), encrypted, is_at_fault)

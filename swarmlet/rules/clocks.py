@@ -11,11 +11,15 @@ SET_CLOCK_ADVICE: Final = 'Compare the clocks with "timedatectl", and set the on
 
 
 def moment(seconds: float) -> str:
+    """Formats a Unix time like "2026-03-01 12:00 UTC"."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def describe_refusal(cause: pb.RefusalCause.ValueType, clock_seconds: float, own: str) -> str:
-    """Returns what follows the name of a manager that answers the manager `own`, but does not connect."""
+    """Describes why a peer manager responds to the manager `own`, but a certificate is refused.
+
+    The text follows the peer's name in a message.
+    """
     clock = f"the clock of {own} shows {moment(clock_seconds)}"
     if cause == pb.REFUSAL_CAUSE_BY_PEER:
         return (

@@ -13,8 +13,11 @@ def describe_closed(closed: pb.ClosedPorts) -> str:
     ports = _named(closed.ports)
     suffixes = tuple(f":{port}" for port in closed.ports)
     # "[::]" matters only at a closed port, where it means IPv6 alone.
-    shown = [each if each.endswith(suffixes) else each.removeprefix("[::]:") for each in closed.listening]
-    advice = "; it must listen on 0.0.0.0" if any(each.endswith(suffixes) for each in shown) else ""
+    shown = [
+        address if address.endswith(suffixes) else address.removeprefix("[::]:")
+        for address in closed.listening
+    ]
+    advice = "; it must listen on 0.0.0.0" if any(address.endswith(suffixes) for address in shown) else ""
     listening = ", ".join(shown) or "no port"
     return f"nothing accepts connections on {ports} (the task listens on {listening}{advice})"
 
@@ -41,4 +44,5 @@ def describe_abandoned(observed: pb.ObservedPorts) -> str:
 
 
 def _named(ports: Collection[int]) -> str:
+    """Returns a text like "ports 80, 443"."""
     return f"{plural(len(ports), 'port')} {', '.join(map(str, sorted(ports)))}"

@@ -42,7 +42,7 @@ class Constraint:
     value: str
 
     def matches(self, node: pb.Node) -> bool:
-        """Whether the node satisfies it. A key that names nothing known is never satisfied."""
+        """Whether the node satisfies the constraint. An unknown key is never satisfied."""
         fact = node_fact(node, self.key)
         if fact is None:
             return False
@@ -72,7 +72,7 @@ def parse_constraints(expressions: Iterable[str]) -> list[Constraint]:
 
 @lru_cache(maxsize=1024)
 def _parse(expression: str) -> Constraint:
-    operator = next((o for o in _OPERATORS if o in expression), None)
+    operator = next((symbol for symbol in _OPERATORS if symbol in expression), None)
     if operator is None:
         raise InvalidArgument(f"constraint expected one operator from {', '.join(_OPERATORS)}")
     key, _, value = expression.partition(operator)
@@ -88,7 +88,7 @@ def _parse(expression: str) -> Constraint:
 
 
 def node_matches(expressions: Iterable[str], node: pb.Node) -> bool:
-    """Whether the node satisfies all; an expression that cannot be read is satisfied by no node."""
+    """Whether the node satisfies all constraints. No node satisfies an invalid expression."""
     try:
         return all(constraint.matches(node) for constraint in parse_constraints(expressions))
     except InvalidArgument:
@@ -96,7 +96,7 @@ def node_matches(expressions: Iterable[str], node: pb.Node) -> bool:
 
 
 def constraint_warnings(expressions: Iterable[str]) -> list[str]:
-    """Tells of constraints whose key means nothing: no node ever satisfies them."""
+    """Returns a warning for each constraint with an unknown key, which no node ever satisfies."""
     return [
         f"no node satisfies the constraint {expression}: its key is none of {', '.join(_KEYS)}"
         for expression in expressions
@@ -111,7 +111,7 @@ def _has_label(node: pb.Node, key: str) -> bool:
 
 
 def node_fact(node: pb.Node, key: str) -> str | None:
-    """What the node says for `node.hostname`, `node.labels.zone` ...; None for a key that does not exist."""
+    """Returns the node's value for a constraint key such as `node.labels.zone`; None for an unknown key."""
     lowered = key.lower()
     if lowered.startswith(NODE_LABEL_PREFIX) and len(key) > len(NODE_LABEL_PREFIX):
         return node.spec.labels.get(key[len(NODE_LABEL_PREFIX) :], "")

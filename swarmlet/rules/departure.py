@@ -26,7 +26,10 @@ def down_cause(node: pb.Node) -> pb.DownCause.ValueType:
 
 
 def _cause_in_released_text(message: str) -> pb.DownCause.ValueType:
-    """Reads the texts of releases up to 0.5, which store no cause. These are their words, not today's."""
+    """Derives why a node is Down from the status message of releases up to 0.5, which store no cause.
+
+    The texts are those releases' wording, and must not follow today's.
+    """
     if message == "heartbeat failure":
         return pb.DOWN_CAUSE_HEARTBEAT_FAILURE
     if message == "its daemon was stopped and has not come back":
@@ -42,17 +45,17 @@ def is_silent(node: pb.Node) -> bool:
 
 
 def describe_gap(duration_ns: int) -> str:
-    """Returns a text like "3.4s"."""
+    """Formats a duration to a tenth of a second, such as "3.4s"."""
     return format_duration(round(duration_ns, -8))
 
 
 def describe_silence(node: pb.Node, since: datetime, now: datetime) -> str:
-    """Says how long the node has been silent in the gap that includes `since`; empty if that is unknown."""
+    """Says for how long the node missed heartbeats in the outage that includes `since`; empty if unknown."""
     status = node.status
     if status.HasField("silent_since"):
         silence = now - status.silent_since.ToDatetime(UTC)
         return f"node was silent for over {describe_gap(max(int(silence.total_seconds()), 0) * 10**9)}"
-    gap = next((each for each in status.gaps if each.ended_at.ToDatetime(UTC) >= since), None)
+    gap = next((gap for gap in status.gaps if gap.ended_at.ToDatetime(UTC) >= since), None)
     return f"node was silent for {describe_gap(gap.duration_ns)}" if gap is not None else ""
 
 
@@ -68,7 +71,7 @@ def takes_tasks(node: pb.Node) -> bool:
 
 
 def restart_grace_seconds(node: pb.Node) -> float:
-    """How long the node may be silent because its daemon restarts; 0 if it has announced no restart."""
+    """How long the node may miss heartbeats while its daemon restarts; 0 if it has announced no restart."""
     return min(max(node.description.departure.restart_grace_ns / 1e9, 0), RESTART_GRACE_TIMEOUT_SECONDS)
 
 

@@ -6,7 +6,7 @@ from swarmlet.api import pb
 
 
 def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
-    """Returns what the deployment's files say of the service; None if it has not read its settings there."""
+    """Returns the service's `depends_on` settings; None if the deployment has not read them from files."""
     if not deployment.key or deployment.is_partial:
         return None
     return pb.Dependencies(

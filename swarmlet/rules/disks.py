@@ -26,7 +26,7 @@ def used_percent(disk: pb.Disk) -> float:
 
 
 def thresholds(settings: pb.ImageCleanup) -> tuple[int, int]:
-    """The percentages above which images are removed, and down to which."""
+    """Returns the disk usage in percent at which the image cleanup starts, and at which it stops."""
     return settings.high_percent or HIGH_PERCENT, settings.low_percent or LOW_PERCENT
 
 

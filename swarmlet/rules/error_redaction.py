@@ -53,7 +53,10 @@ def redact_error(
 
 @lru_cache(maxsize=16)
 def _redacted(error: str, spec: bytes, scripts: tuple[str, ...], names: tuple[str, ...]) -> str:
-    """It is cached: a large spec takes a millisecond, and one report may have hundreds of its replicas."""
+    """Masks what the error quotes of the serialized container spec or of the scripts.
+
+    Cached, because a large spec takes a millisecond, and one report may have hundreds of its replicas.
+    """
     container = pb.ContainerSpec.FromString(spec)
     mounts = (path for mount in container.mounts for path in (mount.source, mount.target))
     # Viewers see these anyway. To hide the image `postgres:17` would give the password `postgres` away.
@@ -76,6 +79,7 @@ def _redacted(error: str, spec: bytes, scripts: tuple[str, ...], names: tuple[st
 
 
 def _texts(container: pb.ContainerSpec, scripts: Iterable[str]) -> Iterator[_Text]:
+    """Yields the texts to mask: variable values, and the arguments of commands, health checks and scripts."""
     for variable in container.env:
         name, _, value = variable.partition("=")
         yield from _parts(f"{name}=", value)
@@ -90,7 +94,7 @@ def _texts(container: pb.ContainerSpec, scripts: Iterable[str]) -> Iterator[_Tex
 
 
 def _parts(shown: str, hidden: str, mask: str = MASK) -> Iterator[_Text]:
-    """Yields the text between its templates: only the node knows what those stand for."""
+    """Splits `hidden` at its templates, and yields the literal parts. Only the node can expand templates."""
     first, *others = _TEMPLATE.split(hidden)
     yield _Text(shown, first, mask)
     yield from (_Text("", other, mask) for other in others)

@@ -16,6 +16,7 @@ MISSED_PERIODS = 3
 
 
 def heartbeat_period_seconds(cluster: pb.Cluster | None, node_count: int) -> float:
+    """Returns the configured heartbeat period, or else a default that grows with the number of nodes."""
     stored_seconds = cluster.spec.dispatcher.heartbeat_period_ns / 1e9 if cluster is not None else 0
     # Every swarm begins with the default in its spec.
     if stored_seconds not in (0, HEARTBEAT_SECONDS):

@@ -19,11 +19,12 @@ _NOWHERE = "192.0.0.8"
 
 
 def routed_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
-    """Those that every node publishes, once they have a number."""
-    return [p for p in ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS and p.published_port]
+    """Returns the ingress ports that have been assigned a published port number."""
+    return [port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS and port.published_port]
 
 
 def in_use_by(program: str) -> str:
+    """Returns the error text for a port that this program of the host has bound."""
     return f"{IN_USE_ON_HOST} {program}"
 
 
@@ -32,21 +33,24 @@ def is_ipv6_only(port: pb.PortConfig) -> bool:
 
 
 def ipv6_address(host_ip: str, *, publish_ipv6: bool) -> str:
-    """Where a port with this `host_ip` is published over IPv6, by the swarm's setting; empty: nowhere."""
+    """Returns the IPv6 address on which a port with this `host_ip` is published; empty if there is none."""
     if ":" in host_ip:
         return host_ip
     return ALL_IPV6 if publish_ipv6 and not host_ip else ""
 
 
 def hide_ipv6_addresses(service: pb.ServiceEndpoints) -> None:
-    """Prepares an entry for nodes: older versions fail on an IPv6 address, and must not publish the port."""
+    """Copies the ports with an IPv6 address to `ipv6_ports`, and gives the originals a dummy address.
+
+    Older nodes fail on an IPv6 address, and must not publish the port.
+    """
     for port in filter(is_ipv6_only, service.ports):
         service.ipv6_ports.append(port)
         port.host_ip = _NOWHERE
 
 
 def with_ipv6_addresses(service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
-    """The entry as it was before `hide_ipv6_addresses`."""
+    """Returns the service's endpoints with the addresses restored that `hide_ipv6_addresses` replaced."""
     if not service.ipv6_ports:
         return service
     addresses = {(port.protocol, port.published_port): port.host_ip for port in service.ipv6_ports}
@@ -59,16 +63,16 @@ def with_ipv6_addresses(service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
 
 
 def targets_in_task(own: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], int | None]:
-    """Makes a function that says where a task serves a port that its service publishes now; None: nowhere.
+    """Returns a function that maps a service's published port to the task's target port, or to None.
 
     `own` are the ports that the task was made with, perhaps thousands, of which only this call reads all.
     A published port is looked up by its target, whatever the task published that as. If the task does not
     have the target, an update gives the published port another one: until the task is replaced, it goes on
     at the old one.
     """
-    ingress = [p for p in own if p.publish_mode == pb.PUBLISH_MODE_INGRESS]
-    targets = {(p.protocol, p.target_port) for p in ingress}
-    by_number = {(p.protocol, p.published_port): p.target_port for p in reversed(ingress)}
+    ingress = [port for port in own if port.publish_mode == pb.PUBLISH_MODE_INGRESS]
+    targets = {(port.protocol, port.target_port) for port in ingress}
+    by_number = {(port.protocol, port.published_port): port.target_port for port in reversed(ingress)}
 
     def target(published: pb.PortConfig) -> int | None:
         if (published.protocol, published.target_port) in targets:
@@ -81,7 +85,7 @@ def targets_in_task(own: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], i
 def with_targets(
     service: pb.ServiceEndpoints,
 ) -> Iterator[tuple[pb.TaskEndpoint, Callable[[pb.PortConfig], int | None]]]:
-    """The service's tasks, each with its `targets_in_task`."""
+    """Yields each task's endpoint, with a function that maps a published port to that task's target port."""
     # Nearly all tasks have the service's own ports.
     shared = targets_in_task(service.ports)
     for endpoint in service.endpoints:
@@ -102,17 +106,23 @@ def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
 
 
 def ports_of_task(spec: pb.EndpointSpec) -> list[object]:
-    """All that `serves` compares, in a fixed order."""
+    """Returns the sorted ingress targets, host-mode ports and route targets: all that `serves` compares."""
     return [sorted(_targets(spec)), sorted(_on_host(spec)), sorted(target_ports(spec.routes))]
 
 
 def _targets(spec: pb.EndpointSpec) -> set[tuple[int, int]]:
-    return {(p.protocol, p.target_port) for p in spec.ports if p.publish_mode == pb.PUBLISH_MODE_INGRESS}
+    """Returns the protocol and target port of each ingress port."""
+    return {
+        (port.protocol, port.target_port)
+        for port in spec.ports
+        if port.publish_mode == pb.PUBLISH_MODE_INGRESS
+    }
 
 
 def _on_host(spec: pb.EndpointSpec) -> set[tuple[int, int, int, str]]:
+    """Returns the protocol, target port, published port and address of each host-mode port."""
     return {
-        (p.protocol, p.target_port, p.published_port, p.host_ip)
-        for p in spec.ports
-        if p.publish_mode == pb.PUBLISH_MODE_HOST
+        (port.protocol, port.target_port, port.published_port, port.host_ip)
+        for port in spec.ports
+        if port.publish_mode == pb.PUBLISH_MODE_HOST
     }

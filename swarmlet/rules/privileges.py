@@ -56,5 +56,8 @@ def requested_privileges(privileges: pb.Privileges) -> list[str]:
 def capabilities(names: Iterable[str]) -> set[str]:
     """Returns the names as the kernel writes them, with CAP_ in front; only ALL if that is among them."""
     normal = {name.strip().upper() for name in names}
-    normal = {n if n in (ALL_CAPABILITIES, "RESET") or n.startswith("CAP_") else f"CAP_{n}" for n in normal}
+    normal = {
+        name if name in (ALL_CAPABILITIES, "RESET") or name.startswith("CAP_") else f"CAP_{name}"
+        for name in normal
+    }
     return {ALL_CAPABILITIES} if ALL_CAPABILITIES in normal else normal

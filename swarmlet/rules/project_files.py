@@ -65,12 +65,12 @@ def path_key(path: str) -> str:
 
 
 def fingerprint(path: str, digest: str = "") -> str:
-    """What stands for a path and its content in a folder's record. A folder has no digest."""
+    """Returns the fixed-length key of a path and its content in a folder's record. Folders have no digest."""
     return (path_key(path) + digest)[:FINGERPRINT_LENGTH].ljust(FINGERPRINT_LENGTH, "/")
 
 
 def link_digest(target: bytes) -> str:
-    """Another function than that of files, so that a link never equals a file."""
+    """Hashes a symbolic link's target. Files use another hash function, so a link never equals a file."""
     return hashlib.sha512(target).hexdigest()
 
 
@@ -98,16 +98,20 @@ def is_known_as_empty(node: pb.Node, volume: str) -> bool:
 
 
 def saved_files(container: pb.ContainerSpec) -> dict[str, str]:
-    """The targets that get one file of a volume, each with that file's name."""
-    labels = {mount.target: mount.volume_options.labels for mount in container.mounts if is_folder(mount)}
-    return {target: each[FILE_LABEL] for target, each in labels.items() if FILE_LABEL in each}
+    """Maps each mount target that gets a single file of a project volume to that file's name."""
+    labels_by_target = {
+        mount.target: mount.volume_options.labels for mount in container.mounts if is_folder(mount)
+    }
+    return {target: labels[FILE_LABEL] for target, labels in labels_by_target.items() if FILE_LABEL in labels}
 
 
 def folder_names(container: pb.ContainerSpec) -> list[str]:
+    """Returns the volume names of the container's project folders."""
     return sorted({mount.source for mount in container.mounts if is_folder(mount)})
 
 
 def archive_targets(container: pb.ContainerSpec) -> set[str]:
+    """Returns the container paths whose content comes from a project archive."""
     return {config.file.name for config in container.configs if config.file.archive_part}
 
 

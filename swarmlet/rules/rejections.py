@@ -54,10 +54,10 @@ def cause_of(task: pb.Task) -> Cause | None:
 
 
 class Rejections:
-    """The last task that each node has rejected for something that a spec asks for too.
+    """The last task that each node has rejected for lack of something that the given spec needs too.
 
-    Once a node has run what it had rejected, somebody has mended that, and perhaps on all nodes. Earlier
-    rejections of it are then forgotten, or all replicas would go to that one node.
+    Once a node has run what it had rejected, somebody has fixed the cause, perhaps on all nodes. Earlier
+    rejections for that cause are then forgotten, or all replicas would go to that one node.
     """
 
     def __init__(self, spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> None:
@@ -69,7 +69,10 @@ class Rejections:
         return (task for by_node in self._by_cause.values() for task in by_node.values())
 
     def add(self, task: pb.Task) -> None:
-        """Takes the next of the service's tasks, from the oldest to the newest."""
+        """Records the task's rejection, or forgets the rejections whose cause its start shows to be fixed.
+
+        Pass the service's tasks from the oldest to the newest.
+        """
         if cause := cause_of(task):
             if self._asks_for_same(task, cause):
                 self._by_cause.setdefault(cause, {})[task.node_id] = task
@@ -79,6 +82,7 @@ class Rejections:
                 by_node.clear()
 
     def _asks_for_same(self, task: pb.Task, cause: Cause) -> bool:
+        """Whether the task and the spec agree in the settings behind the cause, and in `force_update`."""
         # A forced update is how users ask for another try.
         if task.spec.force_update != self._spec.force_update:
             return False

@@ -22,7 +22,10 @@ def has_expired(node: pb.Node, now: datetime) -> bool:
 
 
 def grace_left(node: pb.Node) -> timedelta | None:
-    """For how much more of the swarm's running time the node may renew; None until a leader has decided."""
+    """Returns how much longer the node may renew its expired certificate; None until a leader has decided.
+
+    Only the time in which the swarm runs counts.
+    """
     grace = node.renewal_grace
     if not node.HasField("renewal_grace") or grace.expired_at != node.description.certificate_expires_at:
         return None
@@ -30,5 +33,6 @@ def grace_left(node: pb.Node) -> timedelta | None:
 
 
 def set_grace(node: pb.Node, left: timedelta) -> None:
+    """Stores in the node how much longer it may renew its expired certificate."""
     node.renewal_grace.expired_at.CopyFrom(node.description.certificate_expires_at)
     node.renewal_grace.left_ns = max(left // timedelta(microseconds=1), 0) * 1000

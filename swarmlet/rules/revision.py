@@ -96,7 +96,7 @@ def revision_digest(spec: pb.ServiceSpec) -> bytes:
 
 
 def is_rotation(service: pb.Service, spec: pb.ServiceSpec) -> bool:
-    """Whether `spec` has only other data of secrets than a revision that has passed its pre_start steps.
+    """Whether `spec` changes only secret data, in a revision that has passed its pre_start steps.
 
     The steps are not run again for that: the database that they need may be restarting for the same secret.
     """
@@ -115,7 +115,7 @@ def has_only_new_data(before: pb.ServiceSpec, after: pb.ServiceSpec) -> bool:
 
 
 def without_version_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
-    """A copy that is the same for all data of its secrets and configs."""
+    """Returns a copy of the spec without the ids of its secrets and configs, which change with their data."""
     copy = _without_secret_ids(spec)
     for config in copy.task_template.container_spec.configs:
         config.ClearField("config_id")
@@ -130,6 +130,7 @@ def _without_secret_ids(spec: pb.ServiceSpec) -> pb.ServiceSpec:
 
 
 def has_gates(spec: pb.ServiceSpec) -> bool:
+    """Whether the spec has canaries or pre_start steps, which hold an update back."""
     return bool(spec.canary.tasks or spec.pre_start.steps)
 
 

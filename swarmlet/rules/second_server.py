@@ -60,4 +60,5 @@ def _programs(words: Sequence[str]) -> Iterator[str]:
 
 
 def _repository(spec: pb.ServiceSpec) -> str:
+    """Returns the service's image name without its tag and digest."""
     return re.sub(r"(:[^/@]*)?(@.*)?$", "", spec.task_template.container_spec.image, count=1)

@@ -34,7 +34,7 @@ Predicate = Callable[[pb.Task], bool]
 
 
 class Phase(Enum):
-    """How a slot stands."""
+    """The state of a slot, derived from its tasks."""
 
     RUNNING = auto()
     DONE = auto()
@@ -83,19 +83,22 @@ class SlotTasks:
 
     @property
     def is_taken(self) -> bool:
-        """Whether it counts as one of the service's replicas: it has a task, or is to get no other."""
+        """Whether the slot counts as a replica: it has a desired task, or may get no further task."""
         return bool(self.current or self.outdated) or is_given_up(self.tasks)
 
     @cached_property
     def task(self) -> pb.Task:
-        """The completed task of a job, else the wanted task that has come farthest, else the last one."""
+        """The task that represents the slot.
+
+        That is a job's completed task, else the most advanced desired task, else the last task.
+        """
         kept = [task for task in self.tasks if task.desired_state != pb.TASK_STATE_REMOVE] or self.tasks
         begun = [task for task in kept if task.status.state >= pb.TASK_STATE_RUNNING]
         completed, desired = list(filter(has_completed, kept)), list(filter(is_desired, kept))
         if (
             begun
             and is_periodic_run(begun[-1])
-            and all(t.desired_state == pb.TASK_STATE_READY for t in desired)
+            and all(task.desired_state == pb.TASK_STATE_READY for task in desired)
         ):
             # The next task only waits for its turn.
             return begun[-1]
@@ -122,7 +125,7 @@ class SlotTasks:
 
     @cached_property
     def errors(self) -> list[pb.Task]:
-        """The tasks that are over, or no longer wanted, and say why."""
+        """The tasks that have an error message, and have ended or are no longer desired."""
         return [task for task in self.tasks if task.status.err and not is_desired(task)]
 
     @cached_property
@@ -133,13 +136,16 @@ class SlotTasks:
     @cached_property
     def next_run(self) -> datetime | None:
         """When the command is repeated, if its last run was a periodic one."""
-        last = next((t for t in reversed(self.tasks) if is_running(t) or t.status.state in _OWN_ENDS), None)
+        last = next(
+            (task for task in reversed(self.tasks) if is_running(task) or task.status.state in _OWN_ENDS),
+            None,
+        )
         if last is None or not is_periodic_run(last) or has_completed(last):
             return None
         return ended_at(last) + timedelta(microseconds=last.spec.restart_policy.delay_ns / 1000)
 
     def evaluated(self) -> SlotTasks:
-        """Works out now what is otherwise left until it is read, so that thousands can be read at once."""
+        """Fills the cached properties and returns self, so that thousands of slots can be read at once."""
         _ = self.phase, self.awaited, self.failures, self.errors, self.next_run
         return self
 
@@ -153,19 +159,25 @@ class SlotTasks:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether it has had a task of another revision."""
+        """Whether the slot has had a task of another revision."""
         return len(self.recent) < len(self.tasks)
 
     def attempts(self, is_healthy: Predicate = is_desired) -> list[pb.Task]:
-        """The tasks that show how the service's revision fares here. A healthy task runs, or can."""
+        """Returns the tasks that show whether the current revision works in this slot.
+
+        `is_healthy` says whether a task runs, or can run.
+        """
         # The task that serves may be older, if an update was reverted before the new task took over.
         tasks = [*self.recent, *self.current[:1]]
         if any(is_healthy(old) and old.status.state >= pb.TASK_STATE_STARTING for old in self.outdated):
             # A new task that lost its node before it took over has not changed the slot.
-            return [t for t in tasks if ended_by_itself(t) or (is_desired(t) and is_healthy(t))]
+            return [
+                task for task in tasks if ended_by_itself(task) or (is_desired(task) and is_healthy(task))
+            ]
         return tasks
 
     def progress(self, is_healthy: Predicate = is_desired) -> Progress:
+        """Returns how far the update has come in this slot."""
         if self.current:
             is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_healthy)))
             return Progress.CHANGING if is_changing else Progress.DONE
@@ -186,11 +198,12 @@ def group_slots(tasks: Iterable[pb.Task], is_outdated: Predicate = lambda _: Fal
 
 
 def slot_of(task: pb.Task) -> Key:
+    """Returns the key of the task's slot: (replica number, ""), or (0, node id) for a global task."""
     return (task.slot, "" if task.slot else task.node_id)
 
 
 def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
-    """Sorts the tasks of a slot from the oldest to the newest.
+    """Returns a sort key that orders the tasks of a slot from the oldest to the newest.
 
     By revision, a job's run and the sequence first: those are counted, while a clock may be set back
     or differ from the clock of the leader before.
@@ -214,15 +227,17 @@ def is_done(task: pb.Task) -> bool:
 
 
 def has_failed(task: pb.Task) -> bool:
+    """Whether the task failed, was rejected, or exited with 0 although it should keep running."""
     return task.status.state in _OWN_ENDS and not is_done(task)
 
 
 def has_timed_out(task: pb.Task) -> bool:
+    """Whether the task's node reports expected ports that the task has not opened."""
     return bool(task.status.closed_ports.ports)
 
 
 def is_lost(task: pb.Task) -> bool:
-    """Whether the task ran when its node fell silent, and nothing has been heard of it since."""
+    """Whether the task was running when its node missed its heartbeats, and has not been reported since."""
     return task.status.state == pb.TASK_STATE_RUNNING and task.HasField("node_lost_at")
 
 
@@ -251,11 +266,13 @@ def reached_running_at(task: pb.Task) -> datetime | None:
 
 
 def is_given_up(slot: Sequence[pb.Task]) -> bool:
-    """Whether the slot of these tasks is empty because its policy wants no further task in it."""
+    """Whether the slot of these tasks is empty because the restart policy allows no further task."""
     if any(map(is_desired_up, slot)):
         return False
     # Not a stand-in that is being removed, because the task before it has returned.
-    last = max((t for t in slot if t.desired_state != pb.TASK_STATE_REMOVE), key=age_order, default=None)
+    last = max(
+        (task for task in slot if task.desired_state != pb.TASK_STATE_REMOVE), key=age_order, default=None
+    )
     return last is not None and last.desired_state == pb.TASK_STATE_SHUTDOWN and not may_follow(last, slot)
 
 
@@ -289,4 +306,5 @@ def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
 
 
 def grace_of(task: pb.Task) -> float:
+    """Returns the task's stop grace period in seconds."""
     return grace_period_ns(task) / 1e9

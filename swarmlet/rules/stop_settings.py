@@ -27,6 +27,7 @@ def is_signal(text: str) -> bool:
 
 
 def grace_period_ns(task: pb.Task) -> int:
+    """Returns the task's stop grace period: that of its spec, or a longer one that it was given later."""
     return max(_period_ns(task.spec.container_spec), task.stop_grace_period_ns)
 
 
@@ -41,7 +42,10 @@ def stop_signal(task: pb.Task) -> str:
 
 
 def take_stop_settings(task: pb.Task, service: pb.Service | None) -> None:
-    """Gives a task that is being told to stop those settings of its service that count for it."""
+    """Copies the service's newer stop settings to a task that is being stopped, where that is safe.
+
+    That is a longer grace period, and a signal that was chosen for the same image and command.
+    """
     if service is None or task.one_off:
         return
     own, newer = task.spec.container_spec, service.spec.task_template.container_spec
@@ -71,10 +75,12 @@ def stop_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec, older: Iter
 
 
 def _period_ns(container: pb.ContainerSpec) -> int:
+    """Returns the container's stop grace period, or the default."""
     has_own = container.HasField("stop_grace_period_ns")
     return container.stop_grace_period_ns if has_own else STOP_GRACE_PERIOD_NS
 
 
 def _signal_counts(own: pb.ContainerSpec, newer: pb.ContainerSpec) -> bool:
+    """Whether the newer stop signal applies to an old task: it is valid, and for the same program."""
     is_same_program = (own.image, own.command, own.args) == (newer.image, newer.command, newer.args)
     return is_same_program and is_signal(newer.stop_signal)

@@ -39,7 +39,7 @@ class Storage(NamedTuple):
 
     @property
     def place(self) -> tuple[int, str]:
-        """What is equal for all mounts of the same data."""
+        """The mount type and source, which identify the data whatever its target."""
         return self.type, self.source
 
     def __str__(self) -> str:
@@ -77,7 +77,11 @@ def data_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
 def mounts_by_target(spec: pb.TaskSpec) -> dict[str, Storage]:
     """What the spec mounts at each target, also read-only. Volumes without a name are left out."""
     mounts = map(Storage.of, spec.container_spec.mounts)
-    return {each.target: each for each in mounts if each.source or each.type != pb.MOUNT_TYPE_VOLUME}
+    return {
+        storage.target: storage
+        for storage in mounts
+        if storage.source or storage.type != pb.MOUNT_TYPE_VOLUME
+    }
 
 
 def finds_data(mounts: Mapping[str, Storage], source: str, target: str) -> bool:
@@ -85,7 +89,7 @@ def finds_data(mounts: Mapping[str, Storage], source: str, target: str) -> bool:
     if target in mounts:
         return mounts[target].source == source
     old = PurePosixPath(target)
-    new_targets = [PurePosixPath(each.target) for each in mounts.values() if each.source == source]
+    new_targets = [PurePosixPath(storage.target) for storage in mounts.values() if storage.source == source]
     # If the mount has moved a level up or down, the program finds other files at its old path. If it has
     # moved somewhere else altogether, the user must have given the program that new path.
     is_shifted = any(new in old.parents or old in new.parents for new in new_targets)
@@ -133,16 +137,23 @@ def is_on_file_server(mount: pb.Mount, nodes: Iterable[pb.Node], source: str = "
 
 
 def _path_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
+    """Returns the bind mounts that may hold data, which excludes system paths."""
     mounts = spec.container_spec.mounts
-    return [m for m in mounts if m.type == pb.MOUNT_TYPE_BIND and m.source and is_data_path(m.source)]
+    return [
+        mount
+        for mount in mounts
+        if mount.type == pb.MOUNT_TYPE_BIND and mount.source and is_data_path(mount.source)
+    ]
 
 
 def unnamed_storages(task: pb.Task, node: pb.Node | None = None) -> list[Storage]:
-    """The volumes without a name in which the task keeps data. Only its node knows those of the image.
+    """Returns the anonymous volumes in which the task keeps data. Only its node knows those of the image.
 
-    With the task's node, not those that it reports as unwritten.
+    If `node` is given, the volumes that it reports as unwritten are left out.
     """
     unwritten = node.description.volumes.unwritten if node is not None else ()
     volumes = (*task.unnamed_volumes, *task.status.container_status.unnamed_volumes)
-    targets = {each.target for each in volumes if is_data_path(each.target) and each.name not in unwritten}
+    targets = {
+        volume.target for volume in volumes if is_data_path(volume.target) and volume.name not in unwritten
+    }
     return [Storage(pb.MOUNT_TYPE_VOLUME, "", target) for target in sorted(targets)]

@@ -68,7 +68,9 @@ def task_changes(
                 (changes.kept if is_paused else changes.removed).append(task)
     else:
         missing = spec.mode.replicated.replicas - len(taken)
-        changes.created = list(islice(((n, "") for n in count(1) if (n, "") not in taken), max(missing, 0)))
+        changes.created = list(
+            islice(((number, "") for number in count(1) if (number, "") not in taken), max(missing, 0))
+        )
         order = sorted(taken, reverse=True) if has_identity(spec.task_template) else _by_expendability(taken)
         changes.removed = [taken.pop(slot) for slot in order[: max(-missing, 0)]]
     for task in taken.values():
@@ -99,6 +101,7 @@ def has_failed_permanently(service: pb.Service, tasks: Iterable[pb.Task]) -> boo
 
 
 def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
+    """Whether deploying `spec` starts a run of the job at once. `current` is None for a new job."""
     if current is None:
         return schedule_of(spec.mode) is None
     is_forced = spec.task_template.force_update > current.task_template.force_update
@@ -131,7 +134,10 @@ def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
 
 
 def add_gates(changes: TaskChanges, current: pb.Service | None, spec: pb.ServiceSpec) -> None:
-    """Adds what holds the rollout of `spec` back; not for a rollback, which nothing does."""
+    """Sets in `changes` the pre_start steps and canaries that will hold back the rollout of `spec`.
+
+    Do not call it for a rollback, which has no gates.
+    """
     if not has_gates(spec):
         return
     gate, digest = pb.RolloutGate() if current is None else current.gate, revision_digest(spec)

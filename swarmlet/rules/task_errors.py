@@ -16,7 +16,7 @@ NAMES_MAX = 3
 
 def reason_of(task: pb.Task) -> str:
     """Why the task ended, in one line."""
-    text = " ".join("".join(c if c.isprintable() else " " for c in task.status.err).split())
+    text = " ".join("".join(char if char.isprintable() else " " for char in task.status.err).split())
     if text:
         return text
     if task.status.state == pb.TASK_STATE_COMPLETE:
@@ -31,13 +31,14 @@ def name_with_node(name: str, failed: pb.Task | None, node_of: Callable[[str], p
 
 
 def state_of(task: pb.Task) -> str:
-    """The task's current step, while nothing is wrong with it."""
+    """Returns the task's state as a word, followed by any detail that its node reports."""
     word = word_of(pb.TaskState, task.status.state)
     reported = task.status.wait_reason or task.status.not_ready.reason or task.status.message
     return f"{word} ({reported})" if reported and reported not in (word, "started", "prepared") else word
 
 
 def describe_outcome(failed: pb.Task, *, is_given_up: bool) -> str:
+    """Says how a task ended and whether it is restarted, such as "failed, tried again every 5s"."""
     word = "ended" if failed.status.state == pb.TASK_STATE_COMPLETE else "failed"
     policy = failed.spec.restart_policy
     if is_given_up or policy.condition == pb.RESTART_CONDITION_NONE:
@@ -49,7 +50,7 @@ def describe_outcome(failed: pb.Task, *, is_given_up: bool) -> str:
 
 
 def together(troubles: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
-    """Every reason with all names that it applies to."""
+    """Groups (name, reason) pairs into a list of names for each reason."""
     names: dict[str, list[str]] = {}
     for name, reason in troubles:
         names.setdefault(reason, []).append(name)
@@ -57,7 +58,10 @@ def together(troubles: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
 
 
 def format_failures(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0) -> str:
-    """A line for each reason; of many, the last line only counts the rest."""
+    """Formats a line "names: reason" for each reason.
+
+    Reasons beyond REASONS_MAX, or `at_least` if that is larger, are only counted.
+    """
     lines = [f"{_listed(names)}: {reason}" for reason, names in troubles.items()]
     most = max(REASONS_MAX, at_least)
     rest = len(lines) - most
@@ -65,5 +69,6 @@ def format_failures(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0)
 
 
 def _listed(names: Sequence[str]) -> str:
+    """Joins the first few names with commas, and counts the rest."""
     rest = len(names) - NAMES_MAX
     return ", ".join(names) if rest <= 0 else f"{', '.join(names[:NAMES_MAX])} and {rest} more"

@@ -62,7 +62,7 @@ def describe_claimed(name: str) -> str:
 
 
 def import_name(name: str) -> str:
-    """Returns the volume that `compose import` fills and verifies, before this one or this path gets data."""
+    """Returns the staging volume that `compose import` fills and verifies for this volume or path."""
     stem = f"path-{id_from('path', name)}" if is_path(name) else name
     return stem[: NAME_LENGTH_MAX - len(_IMPORT_SUFFIX)] + _IMPORT_SUFFIX
 
@@ -114,7 +114,7 @@ def is_local(driver: pb.Driver) -> bool:
 
 
 def is_remote(mount: pb.Mount) -> bool:
-    """Whether it is a volume that is the same on every node: one of a file server, or of a plugin."""
+    """Whether the mount is a volume of a file server or a plugin, and so the same on every node."""
     driver = mount.volume_options.driver_config
     options = driver.options
     is_share = "addr=" in options.get("o", "") or SHARED_FILE_SYSTEM.fullmatch(options.get("type", ""))
@@ -138,7 +138,9 @@ def written_volumes(spec: pb.TaskSpec) -> list[str]:
 
     Not the folders of a project: replicas and services are meant to share those.
     """
-    return sorted({m.source for m in local_mounts(spec) if not m.read_only and not is_folder(m)})
+    return sorted(
+        {mount.source for mount in local_mounts(spec) if not mount.read_only and not is_folder(mount)}
+    )
 
 
 def volume_argument(claim: pb.VolumeClaimSpec | VolumeKey) -> str:
@@ -155,7 +157,7 @@ def describe_volumes(names: Collection[str]) -> str:
 
 
 def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
-    """The task's local volumes, under the placement that its service has now.
+    """Returns the claim keys of the task's local volumes, under its service's current placement.
 
     Replicas that may not share a node cannot share a volume: each has its own, under the same name.
     """
@@ -174,7 +176,7 @@ def has_mounts(task: pb.Task) -> bool:
 
 
 def inherits_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
-    """Whether the task passes its volumes without a name on to the next one of its slot.
+    """Whether the task passes its anonymous volumes on to the next task of its slot.
 
     Not by the swarm's default: that would bind every service whose image declares a volume to one node.
     """
@@ -182,6 +184,7 @@ def inherits_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
 
 
 def volume_names(task: pb.Task) -> list[str]:
+    """Returns the names of the task's local volumes, with templates expanded."""
     if not has_mounts(task):
         return []
     return [key.name for key in volume_keys(task, task.spec.placement)]
@@ -195,9 +198,9 @@ def written_names(task: pb.Task) -> list[str]:
 
 
 def expanded(source: str, task: pb.Task) -> str:
-    """The source of a mount as all tasks of the slot have it. Raises InvalidArgument.
+    """Expands the templates in a mount's source for the task. Raises InvalidArgument.
 
-    A template that differs between them stays as it is.
+    A source that would differ between the tasks of one slot is returned unexpanded.
     """
     if "{{" not in source or _OF_ONE_TASK.search(source):
         return source

@@ -37,6 +37,7 @@ class Wait(NamedTuple):
     """From when on it may not end by itself, in seconds since 1970."""
 
     def sentence(self, name: str) -> str:
+        """Returns a sentence like "web.1 on node1 is starting.", for the task called `name`."""
         return f"{name}{f' on {self.hostname}' if self.hostname else ''} {self.cause.rstrip('.')}."
 
 
@@ -46,7 +47,10 @@ def is_stopping(task: pb.Task) -> bool:
 
 
 def stopping_tasks(tasks: Iterable[pb.Task]) -> Stopping:
-    """Returns those that a successor may wait for. One that was lost with its node only seems to run."""
+    """Returns the stopping tasks that a successor may wait for, by service and slot.
+
+    Tasks that were lost with their node are left out: they only seem to run.
+    """
     awaited = (task for task in tasks if is_stopping(task) and not task.HasField("node_lost_at"))
     return {(task.service_id, slot_of(task)): task for task in awaited}
 

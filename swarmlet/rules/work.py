@@ -23,6 +23,7 @@ _STACK: Final = "stack "
 
 
 def stack_subject(stack: str) -> str:
+    """Returns the name of the stack's command record."""
     return _STACK + stack
 
 
@@ -31,12 +32,12 @@ def is_for_stack(work: pb.Work) -> bool:
 
 
 def is_alive(work: pb.Work, now: float) -> bool:
-    """Whether its command still runs, as far as the swarm knows."""
+    """Whether the recorded command is running, and its lease has not expired."""
     return work.state == pb.WORK_STATE_RUNNING and now < work.expires_at.seconds
 
 
 def unfinished(work: pb.Work) -> list[pb.Work]:
-    """Returns what is not finished of a record: its own work first, then the work that it has displaced."""
+    """Returns the command record unless it is finished, then any unfinished record that it superseded."""
     own = [work] if work.id and work.state != pb.WORK_STATE_FINISHED else []
     return [*own, work.displaced] if work.HasField("displaced") else own
 
@@ -49,5 +50,5 @@ def describe_work(work: pb.Work) -> str:
 
 
 def is_begun(node: pb.Node) -> bool:
-    """Whether the node's turn to restart has begun, and has not finished."""
+    """Whether the node's labels show a restart or upgrade that has begun, and has not finished."""
     return BEGUN_LABEL in node.spec.labels or DRAINED_LABEL in node.spec.labels

@@ -61,7 +61,10 @@ def second_writer_refusal(
 
 
 def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> str:
-    """Says why the service cannot go back to that spec, even to one from before it was a single writer."""
+    """Says why a rollback to `previous` would give exclusive data a second writer; empty if it would not.
+
+    A current `single_writer` setting counts even if `previous` lacks it.
+    """
     if current.task_template.placement.single_writer:
         previous = deepcopy(previous)
         previous.task_template.placement.single_writer = True
@@ -130,7 +133,7 @@ def own_storages(spec: pb.ServiceSpec) -> list[Storage]:
 
 def writable_paths(spec: pb.ServiceSpec) -> set[str]:
     """The paths of the node in which the service may keep data."""
-    return {each.source for each in storages(spec.task_template) if each.is_path}
+    return {storage.source for storage in storages(spec.task_template) if storage.is_path}
 
 
 def rollout_configs(spec: pb.ServiceSpec) -> dict[str, pb.UpdateConfig]:
@@ -143,7 +146,10 @@ def stop_first_flags(kinds: Iterable[str]) -> str:
 
 
 def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:
-    """Edits the spec that a rollback goes back to, so that it gives no path a second writer again."""
+    """Replaces start-first in a rollback's `earlier` spec by the present order, if it writes to host paths.
+
+    Otherwise those paths would get a second writer again. Does nothing if both specs allow several writers.
+    """
     if (allows_writers(earlier) and allows_writers(present)) or not writable_paths(earlier):
         return
     for kind, config in rollout_configs(earlier).items():
@@ -191,6 +197,7 @@ def _written_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
 
 
 def _volume_mounts(task: pb.TaskSpec) -> list[pb.Mount]:
+    """Returns the writable mounts of named local volumes, except project folders."""
     names = written_volumes(task)
     return [mount for mount in local_mounts(task) if mount.source in names and not mount.read_only]
 
@@ -225,6 +232,7 @@ def _describe_data(names: Collection[str]) -> str:
 
 
 def _describe_owner(spec: pb.ServiceSpec, names: Collection[str]) -> str:
+    """Returns a text like "service db is the single writer of volume data"."""
     role = "is the single writer of" if spec.task_template.placement.single_writer else "keeps a database in"
     return f"service {spec.name} {role} {_describe_data(names)}"
 
@@ -235,6 +243,7 @@ def _describe_tasks(mode: pb.ServiceMode) -> str:
 
 
 def _choice(spec: pb.ServiceSpec) -> str:
+    """Returns the advice on how to allow or refuse several writers."""
     return f"If that is intended, say so with {several_writers_setting(spec)}. Set to true, it refuses this"
 
 

@@ -112,6 +112,7 @@ class PermittedControl(ControlInterface):
         self._access = access
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        """Returns the operation's handler. Raises PermissionDenied if the token does not permit it."""
         if needed := _missing(operation, self._access):
             raise _refusal(self._access, needed)
         return operation.of(self._control)
@@ -139,7 +140,7 @@ def _refusal(access: pb.AccessToken, needed: str) -> PermissionDenied:
 
 
 def _missing(operation: Operation[Q, A], access: pb.AccessToken) -> str:
-    """What the operation requires beyond this token; "" if nothing."""
+    """Names the permission that the token lacks for the operation; empty if it lacks none."""
     if operation.name in _NOBODYS:
         return "the command line on a manager"
     if operation.name == "exec":

@@ -193,7 +193,7 @@ def validate_cluster_changes(spec: pb.ClusterSpec, before: pb.ClusterSpec) -> No
 
 
 def _follow_ca_config(cluster: pb.Cluster, *, now: datetime, token_rng: random.Random) -> None:
-    """Begins or takes back a rotation of the root if the cluster's new spec requires it.
+    """Starts or cancels a rotation of the root CA if the cluster's new spec requires it.
 
     As in Docker, a certificate with its key requests that root, and a changed ForceRotate a new one.
     The user's certificate and key are removed from the spec, as every later update would request
@@ -214,6 +214,7 @@ def _follow_ca_config(cluster: pb.Cluster, *, now: datetime, token_rng: random.R
 
 
 def _rotate_to(cluster: pb.Cluster, root: RootCA, token_rng: random.Random) -> None:
+    """Starts a rotation to `root`, unless that is in progress. The current root cancels any rotation."""
     current = cluster.root_ca
     if root.certificate_pem == current.certificate_pem:
         if current.HasField("rotation"):
@@ -234,6 +235,7 @@ def _check_distinguishable(root: RootCA, current: pb.RootCA) -> None:
 
 
 def _begin(cluster: pb.Cluster, root: RootCA, token_rng: random.Random) -> None:
+    """Starts a rotation to the root CA, with new join tokens."""
     digest = root.digest()
     worker, manager = tokens.generate(digest, token_rng), tokens.generate(digest, token_rng)
     rotation.begin(cluster, root, pb.JoinTokens(worker=worker, manager=manager))

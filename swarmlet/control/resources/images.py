@@ -16,6 +16,7 @@ TIMEOUT_SECONDS: Final = 10.0
 
 class Images(ControlBase):
     async def resolve_images(self, request: pb.ResolveImagesRequest) -> pb.ResolveImagesResponse:
+        """Resolves images to digests with their services' registry logins. Skips those without a login."""
         lookups = {
             service_id: (image, login)
             for service_id, image in request.images.items()
@@ -26,8 +27,8 @@ class Images(ControlBase):
         except TimeoutError:
             reason = "the registry does not answer the manager in time"
             pinned = {
-                each: PinnedImage(with_tag(each[0]), reason=reason, is_unreachable=True)
-                for each in lookups.values()
+                lookup: PinnedImage(with_tag(lookup[0]), reason=reason, is_unreachable=True)
+                for lookup in lookups.values()
             }
         return pb.ResolveImagesResponse(
             images={service_id: pinned[lookup].to_message() for service_id, lookup in lookups.items()}

@@ -80,7 +80,7 @@ class Networks(ControlBase):
 
 
 def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Replaces names by ids.
+    """Replaces the network names in the spec by ids, in place.
 
     Raises NotFound, InvalidArgument for the ingress network and for one that is named
     twice, FailedPrecondition for published ports while there is no ingress network.
@@ -124,27 +124,34 @@ def check_new_network(view: Tables, network: pb.Network) -> None:
 
 
 def lan_warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
-    """Repeats those of the service's networks: Docker's clients do not show a network's warnings."""
-    targets = (each.target for each in spec.task_template.networks)
-    for network in filter(None, (view.networks.get(t) or view.networks.by_name(t) for t in targets)):
+    """Yields warnings about duplicate LAN addresses on the service's networks.
+
+    They are repeated for the service because Docker's clients do not show a network's warnings.
+    """
+    targets = (attachment.target for attachment in spec.task_template.networks)
+    for network in filter(
+        None, (view.networks.get(target) or view.networks.by_name(target) for target in targets)
+    ):
         yield from _address_warnings(view, network)
 
 
 def _has_lan_addresses(network: pb.Network) -> bool:
+    """Whether the network is node-local, but gets its addresses from the cluster."""
     return networks.is_node_local(network) and networks.has_cluster_addresses(network)
 
 
 def _has_older_engines(view: Tables) -> bool:
     """Whether a node with an engine has a version that leaves addresses on a LAN to its engine."""
-    described = (node.description for node in view.nodes)
+    descriptions = (node.description for node in view.nodes)
     return any(
-        each.engine.runtime == networks.ATTACHED_RUNTIME and each.feature_level < NETWORK_OPTIONS_LEVEL
-        for each in described
+        description.engine.runtime == networks.ATTACHED_RUNTIME
+        and description.feature_level < NETWORK_OPTIONS_LEVEL
+        for description in descriptions
     )
 
 
 def _address_warnings(view: Tables, network: pb.Network) -> Iterator[str]:
-    """Says so if tasks on different nodes may get the same address on a LAN."""
+    """Yields a warning if tasks on different nodes may get the same address on a LAN."""
     spec = network.spec
     is_on_lan = networks.driver_of(spec) in networks.LAN_DRIVERS
     if not is_on_lan or spec.config_from.network or spec.ipam_options.driver.name != networks.DEFAULT_IPAM:

@@ -95,7 +95,7 @@ class Nodes(ControlBase):
 
         Raises FailedPrecondition if the managers would lose their majority.
         """
-        managers = {n.id for n in view.nodes if n.spec.role == pb.NODE_ROLE_MANAGER}
+        managers = {candidate.id for candidate in view.nodes if candidate.spec.role == pb.NODE_ROLE_MANAGER}
         members = {member.node_id for member in self.consensus.members}
         # Without members that are demoted already, since they lose their votes, and promoted nodes that have
         # not joined, since they may never do.

@@ -11,13 +11,16 @@ from swarmlet.store.tables import Tables
 
 
 def order_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> list[str]:
-    """Returns the warnings that the spec before, if any, did not get."""
+    """Returns the warnings about the spec's update order, except those that `before` had too."""
     known = set() if before is None else set(_warnings(view, before))
     return [warning for warning in _warnings(view, spec) if warning not in known]
 
 
 def _warnings(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
-    starts_first = any(each.order == pb.UPDATE_ORDER_START_FIRST for each in rollout_configs(spec).values())
+    """Yields a warning if start-first will be ignored, or the disruption budget blocks all updates."""
+    starts_first = any(
+        config.order == pb.UPDATE_ORDER_START_FIRST for config in rollout_configs(spec).values()
+    )
     one_writer = why_one_writer(spec)
     if starts_first and one_writer and not spec.task_template.placement.single_writer:
         yield (

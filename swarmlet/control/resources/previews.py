@@ -44,13 +44,13 @@ class Previews(Services):
         change = pb.PreviewLossesRequest(specs=request.specs, removed_service_ids=request.removed_service_ids)
         lost = [] if request.losses_shown else await self.find_losses(self.store.view, change, self.now())
         for spec in request.specs:
-            found = response.services.add(name=spec.name)
+            preview = response.services.add(name=spec.name)
             current = self.store.view.services.by_name(spec.name)
             if current is not None:
                 container = spec.task_template.container_spec
                 stored = current.spec.task_template.container_spec.pull_auth
                 container.pull_auth = container.pull_auth or stored
-                found.has_new_credentials = not hmac.compare_digest(container.pull_auth, stored)
+                preview.has_new_credentials = not hmac.compare_digest(container.pull_auth, stored)
                 check_volumes_stay(self.store.view, current, spec)
             is_known = current is not None and spec in (current.spec, current.previous_spec)
             if not is_known and not spec.endpoint_spec.is_router:
@@ -62,24 +62,33 @@ class Previews(Services):
                 *self._warnings(spec, before),
                 *sharing_warnings(self.store.view, spec, before, earlier),
             ]
-            found.warnings.extend(dict.fromkeys(warnings))
+            preview.warnings.extend(dict.fromkeys(warnings))
             earlier.append(spec)
         unplaced = await self.try_placement(self.store.view, request, self.now())
-        for found in response.services:
-            found.is_tried = found.name in unplaced
-            found.unplaced.extend(unplaced.get(found.name, ()))
+        for preview in response.services:
+            preview.is_tried = preview.name in unplaced
+            preview.unplaced.extend(unplaced.get(preview.name, ()))
         return response
 
 
 def _with_stored_references(view: Tables, spec: pb.ServiceSpec) -> pb.ServiceSpec:
-    """A copy without the secrets and configs that a deployment has yet to store. Its client checks those."""
+    """Returns a copy of the spec without the secrets and configs that a deployment has yet to store.
+
+    Routes are left out too if their passwords may be among those secrets. The client checks all of these.
+    """
     copy = deepcopy(spec)
     container, stack = copy.task_template.container_spec, spec.labels.get(STACK_LABEL)
-    for secret in [each for each in container.secrets if each.secret_id in ("", each.secret_name)]:
+    for secret in [
+        reference for reference in container.secrets if reference.secret_id in ("", reference.secret_name)
+    ]:
         container.secrets.remove(secret)
-    for config in [each for each in container.configs if each.config_id in ("", each.config_name)]:
+    for config in [
+        reference for reference in container.configs if reference.config_id in ("", reference.config_name)
+    ]:
         container.configs.remove(config)
     passwords = map(view.secrets.by_name, password_secrets(spec))
-    if stack and any(each is None or each.spec.labels.get(STACK_LABEL) == stack for each in passwords):
+    if stack and any(
+        password is None or password.spec.labels.get(STACK_LABEL) == stack for password in passwords
+    ):
         copy.endpoint_spec.ClearField("routes")
     return copy

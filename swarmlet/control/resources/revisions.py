@@ -48,7 +48,10 @@ def revisions_of(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
 def new_revisions(
     view: Tables, service: pb.Service, author: pb.Author, request: object
 ) -> list[pb.ServiceRevision]:
-    """What writing `service` adds to its history; `request` is that of the call that writes it, if any."""
+    """Returns the revisions that storing `service` adds to its history.
+
+    `request` is the API request that stores the service, if any.
+    """
     old = view.services.get(service.id)
     # Stored at the first chance: even scaling overwrites the previous spec.
     added = [] if old is None or view.history.has_revisions(old.id) else _initial_revisions(view, old)
@@ -71,24 +74,29 @@ def new_revisions(
         status.state == pb.UPDATE_STATE_ROLLBACK_STARTED and old is not None and status != old.update_status
     )
     if revision.is_rollback:
-        for each in earlier:
-            rejoin_networks(view, each.spec, each.network_names)
-        same = [
-            each.number
-            for each in earlier
-            if is_same_revision(with_present_safeguards(each.spec, service.spec), service.spec)
+        for candidate in earlier:
+            rejoin_networks(view, candidate.spec, candidate.network_names)
+        matching_numbers = [
+            candidate.number
+            for candidate in earlier
+            if is_same_revision(with_present_safeguards(candidate.spec, service.spec), service.spec)
         ]
-        revision.restores = update.revision if update.revision in same else max(same, default=0)
+        revision.restores = (
+            update.revision if update.revision in matching_numbers else max(matching_numbers, default=0)
+        )
     return [*added, revision]
 
 
 def number_before(revision: pb.ServiceRevision) -> int:
-    """Returns the revision that undoes this one, skipping releases that never completed; 0 for the first."""
+    """Returns the number of the revision that a rollback of this one restores; 0 for the first.
+
+    Releases that never completed are skipped.
+    """
     return revision.last_good_number or revision.number - 1
 
 
 def check_deployment(deployment: pb.Deployment) -> None:
-    """Raises InvalidArgument if a revision cannot keep it."""
+    """Raises InvalidArgument if the deployment is too large to be stored in a revision."""
     if deployment.ByteSize() > DEPLOYMENT_BYTES_MAX:
         raise InvalidArgument(f"the names of its dependencies take more than {DEPLOYMENT_BYTES_MAX} bytes")
 
@@ -97,7 +105,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     """The spec that takes the service back to a revision. Raises NotFound or FailedPrecondition."""
     require_feature("going back to a revision", DEPLOYMENTS_LEVEL, view.feature_level)
     revisions = revisions_of(view, service)[-REVISIONS_SHOWN:]
-    revision = next((each for each in revisions if each.number == number), None)
+    revision = next((candidate for candidate in revisions if candidate.number == number), None)
     name, first, last = service.spec.name, revisions[0].number, revisions[-1].number
     if revision is None:
         known = f"{first} to {last}" if first < last else f"only {last}"
@@ -149,9 +157,9 @@ def network_names(revisions: Iterable[pb.ServiceRevision]) -> dict[str, str]:
 
 
 def rejoin_networks(view: Tables, spec: pb.ServiceSpec, names: Mapping[str, str]) -> str:
-    """Replaces removed networks in an earlier spec by those that have their `names` now.
+    """Edits an earlier spec to use, for each removed network, the network that now has its name.
 
-    Returns which are missing, as a reason; empty if none is.
+    `names` maps network ids to names. Returns a message naming the networks that are still missing, or "".
     """
     gone = []
     for attachment in (*spec.task_template.networks, *spec.networks):
@@ -164,13 +172,13 @@ def rejoin_networks(view: Tables, spec: pb.ServiceSpec, names: Mapping[str, str]
 
 
 def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:
-    """What the revision refers to that is gone; empty if nothing is."""
+    """Describes the revision's secrets, configs and networks that no longer exist; empty if all do."""
     container = revision.spec.task_template.container_spec
     gone = [
         f"{table.kind} {name} " + ("was removed" if table.by_name(name) is None else "has other data now")
         for table, references in (
-            (view.secrets, {each.secret_id: each.secret_name for each in container.secrets}),
-            (view.configs, {each.config_id: each.config_name for each in container.configs}),
+            (view.secrets, {secret.secret_id: secret.secret_name for secret in container.secrets}),
+            (view.configs, {config.config_id: config.config_name for config in container.configs}),
         )
         for object_id, name in references.items()
         if table.get(object_id) is None
@@ -180,7 +188,10 @@ def _missing_reference(view: Tables, revision: pb.ServiceRevision) -> str:
 
 
 def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
-    """What the service itself knows of its past: no authors, and not every time."""
+    """Builds revisions from the previous and current spec of a service without a stored history.
+
+    They have no authors, and some have no timestamp.
+    """
     has_previous = service.HasField("previous_spec") and not is_same_revision(
         service.previous_spec, service.spec
     )

@@ -44,7 +44,7 @@ class RouteCertificates(ControlBase):
             view = transaction.view
             current = view.certificates.by_name(spec.name)
             is_new = current is None or current.spec.automatic
-            if is_new and sum(not each.spec.automatic for each in view.certificates) >= ADDED_MAX:
+            if is_new and sum(not stored.spec.automatic for stored in view.certificates) >= ADDED_MAX:
                 raise InvalidArgument(
                     f"{ADDED_MAX} certificates have been added: remove those that are unused"
                 )
@@ -66,6 +66,8 @@ class RouteCertificates(ControlBase):
     async def renew_certificate(
         self, request: pb.RenewRouteCertificateRequest
     ) -> pb.RenewRouteCertificateResponse:
+        """Schedules a certificate for immediate renewal by the leader."""
+
         def renew(transaction: Transaction) -> None:
             current = _named(transaction.view, request.name)
             retry_at = current.failure.retry_at.ToDatetime(UTC)
@@ -106,6 +108,7 @@ class RouteCertificates(ControlBase):
 
 
 def _named(view: Tables, name: str) -> pb.Certificate:
+    """Returns the certificate with this name. Raises NotFound."""
     found = view.certificates.by_name(name)
     if found is None:
         raise NotFound(f"certificate {name[:253]} not found")
@@ -113,6 +116,7 @@ def _named(view: Tables, name: str) -> pb.Certificate:
 
 
 def _served_by(view: Tables, certificate: pb.Certificate) -> list[str]:
+    """Returns the routed host names for which routers use this certificate."""
     return [host for host in routed_hosts(view) if certificate_for(view, host) is certificate]
 
 

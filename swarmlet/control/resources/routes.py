@@ -30,6 +30,7 @@ class Routes(ControlBase):
 
 
 def route_status(view: Tables, route: pb.Route, service: pb.Service) -> pb.RouteStatus:
+    """Returns the route with its number of serving tasks, any problem, and its certificate without keys."""
     serving, closed = [], []
     for task in view.tasks.find("service", service.id):
         port = target_in_task(route, task.endpoint.spec.routes)
@@ -61,7 +62,10 @@ def _guard_problem(view: Tables, route: pb.Route, service: pb.Service) -> str:
 
 
 def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serving: list[pb.Task]) -> str:
-    """Describes the newest task in `closed` that matters: it has not ended, or nothing has made up for it."""
+    """Describes the closed ports of the newest relevant task in `closed`; empty if there is none.
+
+    A task is relevant if it is still desired, or is up to date and has no up-to-date successor in `serving`.
+    """
     if not closed:
         return ""
     revision = Revision(service, view.nodes.get)
@@ -71,7 +75,7 @@ def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serv
         is_kept = task.desired_state != pb.TASK_STATE_REMOVE and not revision.is_outdated(task)
         return taskstate.is_desired(task) or (is_kept and taskstate.place_of(task) not in replaced)
 
-    task = max(filter(is_relevant, closed), key=lambda each: each.created_at.ToNanoseconds(), default=None)
+    task = max(filter(is_relevant, closed), key=lambda task: task.created_at.ToNanoseconds(), default=None)
     if task is None:
         return ""
     name = task.name if task.slot else f"{service.spec.name} on {view.hostname(task.node_id)}"
@@ -79,12 +83,15 @@ def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serv
 
 
 def _unchecked_nodes(view: Tables) -> list[str]:
-    """Warns of nodes that report routed tasks as running whether or not these listen."""
+    """Returns warnings about nodes that are too old to check that their routed tasks listen."""
     names = sorted(
         view.hostname(node.id)
         for node in view.nodes
         if node.description.feature_level < PORT_CHECKS_LEVEL
-        and any(t.endpoint.spec.routes and taskstate.is_running(t) for t in view.tasks.find("node", node.id))
+        and any(
+            task.endpoint.spec.routes and taskstate.is_running(task)
+            for task in view.tasks.find("node", node.id)
+        )
     )
     return [
         f"{name} does not check that tasks listen on the ports of their routes: upgrade Swarmlet there"
@@ -97,7 +104,7 @@ def _moving_routes(view: Tables) -> list[str]:
     warnings = []
     for name in sorted(view.services.index_keys("route")):
         if len(holders := view.services.find("route", name)) > 1:
-            names = " and ".join(sorted(each.spec.name for each in holders))
+            names = " and ".join(sorted(service.spec.name for service in holders))
             warnings.append(
                 f"{name} is moving between {names}: if no deployment runs, deploy the stack again"
             )
@@ -105,8 +112,9 @@ def _moving_routes(view: Tables) -> list[str]:
 
 
 def _paused_router(view: Tables, router: pb.Service) -> str:
+    """Returns the warning for a paused update of the router, with the newest task error."""
     failed = (task for task in view.tasks.find("service", router.id) if task.status.err)
-    task = max(failed, key=lambda each: each.created_at.ToNanoseconds(), default=None)
+    task = max(failed, key=lambda task: task.created_at.ToNanoseconds(), default=None)
     return (
         f"the routers keep their earlier image and settings: "
         f"{router.update_status.message if task is None else task.status.err}. "
@@ -129,7 +137,7 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
         )
     if any(route.HasField("options") or route.host.startswith("*.") for route, _ in all_routes(view)):
         older = sorted(
-            view.hostname(n.id) for n in nodes if n.description.feature_level < ROUTE_OPTIONS_LEVEL
+            view.hostname(node.id) for node in nodes if node.description.feature_level < ROUTE_OPTIONS_LEVEL
         )
         status.warnings.extend(
             f"{name} responds 503 for routes with options, and serves no wildcards: upgrade Swarmlet there"

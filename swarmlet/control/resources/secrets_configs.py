@@ -60,6 +60,7 @@ class Payloads(ControlBase):
     async def _add_wanted(
         self, table: Table[P], conditions: Iterable[pb.Filter], shown: RepeatedCompositeFieldContainer[P]
     ) -> None:
+        """Appends to `shown` the current secrets or configs that match the filters, without their data."""
         desired = filters.read_filters(conditions, _FILTERS)
         found = [
             value
@@ -96,7 +97,7 @@ class Payloads(ControlBase):
         return pb.CreateSecretResponse(secret_id=secret.id, index=index)
 
     async def _create_payload(self, value: P, operation_id: str) -> int:
-        """Stores the object after giving it an id."""
+        """Validates a new secret or config, sets its id, and stores it. Returns the commit index."""
         validate_payload_spec(value.spec)
         operation_id = self._operation_id(operation_id)
         value.id = id_from(kind_of(value), operation_id)
@@ -124,6 +125,7 @@ class Payloads(ControlBase):
     async def _update_payload(
         self, table: Table[P], reference: str, request: pb.UpdateConfigRequest | pb.UpdateSecretRequest
     ) -> tuple[P, int]:
+        """Updates a secret or config, and returns its latest version and the commit index."""
         operation_id = self._operation_id(request.operation_id)
         new_id = id_from(table.kind, operation_id)
 
@@ -142,7 +144,10 @@ class Payloads(ControlBase):
         return pb.RemoveSecretResponse(index=index)
 
     async def _remove_payload(self, table: Table[P], reference: str, operation_id: str) -> int:
-        """Removes the object with its earlier versions. Refused while services refer to one of them."""
+        """Removes a secret or config with all its versions, and returns the commit index.
+
+        Refused while services refer to any version.
+        """
 
         def remove(transaction: Transaction) -> None:
             name = find_named(table, reference).spec.name
@@ -150,7 +155,10 @@ class Payloads(ControlBase):
                 check_secret_change(transaction.view, name, None)
                 check_acme_secret_change(transaction.view, name, None)
             versions = table.find("name", name)
-            users = [u.spec.name for u in _users(transaction.view, table.kind, {v.id for v in versions})]
+            users = [
+                service.spec.name
+                for service in _users(transaction.view, table.kind, {version.id for version in versions})
+            ]
             users += _held_back_users(transaction.view, table.kind, versions) - set(users)
             if table.kind == "secret":
                 routed = transaction.view.services.find("password_secret", name)
@@ -175,7 +183,9 @@ def _change(
     new_id: str,
     now: datetime,
 ) -> None:
-    """Changes the labels; other data makes a new version, to which its services are updated, unless deferred.
+    """Applies an update request to a secret or config.
+
+    New data creates a new version, and the services that use it are updated, unless they are deferred.
 
     Data and a template driver that the request leaves out stay, but a driver without a name removes the
     present one; labels are always replaced. Raises Conflict when the request's version is not the present
@@ -210,7 +220,9 @@ def _change(
         transaction.update(latest)
     if latest.id == new_id or request.spec.data:
         earlier = {
-            each.id for each in table.find("name", found.spec.name) if _content(each) != _content(latest)
+            version.id
+            for version in table.find("name", found.spec.name)
+            if _content(version) != _content(latest)
         }
         for service in _users(transaction.view, table.kind, earlier):
             for reference in service.spec.task_template.container_spec.secrets:
@@ -245,6 +257,7 @@ def _is_deferred(
 
 
 def _apply_request(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec | pb.SecretSpec) -> None:
+    """Copies the requested labels, data and template driver into `spec`. Refuses another name."""
     if requested.name not in ("", spec.name):
         raise InvalidArgument(f"{spec.name} cannot be renamed: create another one")
     spec.labels.clear()
@@ -257,22 +270,23 @@ def _apply_request(spec: pb.ConfigSpec | pb.SecretSpec, requested: pb.ConfigSpec
         spec.ClearField("templating")
 
 
-def _users(view: Tables, word: str, object_ids: Iterable[str]) -> list[pb.Service]:
-    users = {user.id: user for object_id in object_ids for user in view.services.find(word, object_id)}
+def _users(view: Tables, kind: str, object_ids: Iterable[str]) -> list[pb.Service]:
+    """Returns the services that use any of these objects, whose `kind` is "secret" or "config"."""
+    users = {user.id: user for object_id in object_ids for user in view.services.find(kind, object_id)}
     return [users[service_id] for service_id in sorted(users)]
 
 
-def _held_back_users(view: Tables, word: str, versions: Iterable[pb.Secret | pb.Config]) -> set[str]:
+def _held_back_users(view: Tables, kind: str, versions: Iterable[pb.Secret | pb.Config]) -> set[str]:
     """The names of services that still start tasks of their previous spec, which uses one of the versions."""
-    users = (user for version in versions for user in view.services.find(f"previous_{word}", version.id))
+    users = (user for version in versions for user in view.services.find(f"previous_{kind}", version.id))
     return {user.spec.name for user in users if user.gate.HasField("stable")}
 
 
-def _with_latest(service: pb.Service, word: str, earlier: set[str], latest_id: str) -> pb.ServiceSpec:
+def _with_latest(service: pb.Service, kind: str, earlier: set[str], latest_id: str) -> pb.ServiceSpec:
     """The service's spec with the latest version of a secret or config instead of earlier ones."""
     spec = deepcopy(service.spec)
     container = spec.task_template.container_spec
-    if word == "secret":
+    if kind == "secret":
         for secret in container.secrets:
             secret.secret_id = latest_id if secret.secret_id in earlier else secret.secret_id
     else:

@@ -92,7 +92,7 @@ class Services(ControlBase):
             and (not modes or service.spec.mode.WhichOneof("mode") in modes)
             and (not runtimes or (service.spec.task_template.runtime or "container") in runtimes)
         ]
-        statuses = [service_status(view, s) for s in services] if request.status else []
+        statuses = [service_status(view, service) for service in services] if request.status else []
         response = pb.ListServicesResponse()
         await self._add_all(response.services, services)
         for shown, status in zip(response.services, statuses, strict=False):
@@ -141,6 +141,7 @@ class Services(ControlBase):
         return pb.CreateServiceResponse(service_id=service_id, index=index, warnings=warnings)
 
     async def update_service(self, request: pb.UpdateServiceRequest) -> pb.UpdateServiceResponse:
+        """Gives a service a new spec, or rolls it back, promotes it or rebalances it, as requested."""
         if request.rollback not in ("", "none", ROLLBACK_PREVIOUS, ROLLBACK_REVISION):
             raise InvalidArgument(f"unrecognized rollback option {request.rollback}")
         check_deployment(request.deployment)
@@ -192,7 +193,9 @@ class Services(ControlBase):
             service = requested_for
         warnings = [*lost, *self._warnings(service.spec, requested_for.spec)]
         if not is_rollback:
-            before, after = (each.spec.task_template.container_spec for each in (requested_for, service))
+            before, after = (
+                version.spec.task_template.container_spec for version in (requested_for, service)
+            )
             warnings += volume_warnings(before, after)
             warnings += shadowed_host_warnings(before, after)
             if service.update_status.state in PAUSED and service.spec != requested_for.spec:
@@ -230,6 +233,7 @@ class Services(ControlBase):
         return pb.RemoveServiceResponse(index=index)
 
     def _to_rebalance(self, current: pb.Service) -> pb.Service:
+        """Returns a copy of the service with a rebalance requested. Refuses all but replicated services."""
         if current.spec.mode.WhichOneof("mode") != "replicated":
             raise FailedPrecondition("only replicated services can be rebalanced")
         changed = deepcopy(current)
@@ -238,6 +242,7 @@ class Services(ControlBase):
         return changed
 
     def _promoted(self, view: Tables, current: pb.Service) -> pb.Service:
+        """Returns the service with its update promoted past the canaries. Raises FailedPrecondition."""
         name = current.spec.name
         if is_unseen(current) or current.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
             raise FailedPrecondition(
@@ -263,7 +268,7 @@ class Services(ControlBase):
 
 
 def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -> pb.ServiceSpec:
-    """The valid spec that an update asks for, completed by what the user never sees or may leave out.
+    """Returns the validated spec for an update, with defaults, omitted fields and credentials filled in.
 
     Raises InvalidArgument, and FailedPrecondition for what an update may not change.
     """
@@ -339,9 +344,12 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
 
 
 def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises FailedPrecondition for settings that the swarm could not carry out, at its level or at all."""
+    """Raises FailedPrecondition for settings that need a higher feature level, or can never work."""
     require_features(spec, view.feature_level)
-    if any(is_ipv6_only(p) and p.publish_mode == pb.PUBLISH_MODE_INGRESS for p in spec.endpoint_spec.ports):
+    if any(
+        is_ipv6_only(port) and port.publish_mode == pb.PUBLISH_MODE_INGRESS
+        for port in spec.endpoint_spec.ports
+    ):
         require_feature("publishing a port on an IPv6 address", IPV6_PORTS_LEVEL, view.feature_level)
     current = view.services.by_name(spec.name)
     if refusal := second_writer_refusal(spec, None if current is None else current.spec, view.nodes):
@@ -359,13 +367,13 @@ def check_references(view: Tables, spec: pb.ServiceSpec) -> None:
     check_passwords(view, spec)
     container = spec.task_template.container_spec
     references: dict[str, list[tuple[str, pb.Secret | pb.Config | None]]] = {
-        "secret": [(s.secret_name, view.secrets.get(s.secret_id)) for s in container.secrets],
-        "config": [(c.config_name, view.configs.get(c.config_id)) for c in container.configs],
+        "secret": [(secret.secret_name, view.secrets.get(secret.secret_id)) for secret in container.secrets],
+        "config": [(config.config_name, view.configs.get(config.config_id)) for config in container.configs],
     }
-    for word, named in references.items():
+    for kind, named in references.items():
         missing = [name for name, found in named if found is None or found.spec.name != name]
         if missing:
-            raise InvalidArgument(f"{plural(len(missing), word)} not found: {', '.join(missing)}")
+            raise InvalidArgument(f"{plural(len(missing), kind)} not found: {', '.join(missing)}")
     for reference in container.secrets:
         if reference.env and (secret := view.secrets.get(reference.secret_id)):
             variable_value(reference, secret.spec.data)
@@ -380,10 +388,10 @@ def service_status(view: Tables, service: pb.Service) -> pb.ServiceStatus:
     tasks = view.tasks.find("service", service.id)
     if service.HasField("job_status"):
         # Docker counts the newest run alone.
-        tasks = [t for t in tasks if t.job_iteration == service.job_status.job_iteration]
+        tasks = [task for task in tasks if task.job_iteration == service.job_status.job_iteration]
     status = pb.ServiceStatus()
-    status.running_tasks = sum(taskstate.is_running(t) for t in tasks)
-    completed = {slot_key(t) for t in tasks if taskstate.has_completed(t)}
+    status.running_tasks = sum(taskstate.is_running(task) for task in tasks)
+    completed = {slot_key(task) for task in tasks if taskstate.has_completed(task)}
     status.completed_tasks = len(completed)
     mode = service.spec.mode
     match mode.WhichOneof("mode"):
@@ -392,5 +400,7 @@ def service_status(view: Tables, service: pb.Service) -> pb.ServiceStatus:
         case "replicated_job":
             status.desired_tasks = mode.replicated_job.max_concurrent
         case _:
-            status.desired_tasks = len({slot_key(t) for t in tasks if taskstate.is_desired_up(t)} - completed)
+            status.desired_tasks = len(
+                {slot_key(task) for task in tasks if taskstate.is_desired_up(task)} - completed
+            )
     return status

@@ -38,15 +38,15 @@ class Tasks(ControlBase):
         return pb.GetTaskResponse(task=self._shown(found))
 
     def _candidates(self, view: Tables, desired: filters.Wanted) -> list[pb.Task]:
-        """The tasks of the services and nodes asked for, found by index."""
+        """Returns the tasks that match any "service" and "node" filters, found by index."""
         own_id = self.consensus.node_id
         services = {find_named(view.services, reference).id: None for reference in desired.get("service", ())}
         nodes = {find_node(view, reference, own_id=own_id).id: None for reference in desired.get("node", ())}
         if services:
-            found = [t for service_id in services for t in view.tasks_of(service_id)]
-            return [t for t in found if not nodes or t.node_id in nodes]
+            found = [task for service_id in services for task in view.tasks_of(service_id)]
+            return [task for task in found if not nodes or task.node_id in nodes]
         if nodes:
-            return [t for node_id in nodes for t in view.tasks.find("node", node_id)]
+            return [task for node_id in nodes for task in view.tasks.find("node", node_id)]
         return list(view.tasks)
 
 

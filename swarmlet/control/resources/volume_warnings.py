@@ -34,12 +34,12 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
 def sharing_warnings(
     view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | None, others: Iterable[pb.ServiceSpec]
 ) -> Iterator[str]:
-    """Yields a warning for each of the others with which the service begins to share a volume."""
+    """Yields a warning for each other service that newly shares a local volume, but may run elsewhere."""
     names = {name for name in _mounted(spec) - _mounted(before) if ".Service" not in name}
     for other in others if names else ():
         if other.name == spec.name or not _changes_nodes(spec) or not _changes_nodes(other):
             continue
-        placements = [each.task_template.placement for each in (spec, other)]
+        placements = [sharer.task_template.placement for sharer in (spec, other)]
         shared = [name for name in names & _mounted(other) if not _binds_all(view, name, placements)]
         if shared and _may_use_different_nodes(view, placements):
             yield (
@@ -69,6 +69,8 @@ def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec
 
 
 def _idle_setting_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    """Returns a warning if --single-writer has no data to protect, unless that was so `before`."""
+
     def is_idle(task: pb.TaskSpec) -> bool:
         placement = task.placement
         # With pinning, the image may declare a volume that only its node knows of.
@@ -80,6 +82,8 @@ def _idle_setting_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
 
 
 def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    """Returns a warning for new anonymous volumes whose data the next task will not get; else empty."""
+
     def targets(task: pb.TaskSpec) -> set[str]:
         is_inherited = task.placement.pin_volumes and spec.mode.WhichOneof("mode") == "replicated"
         return {
@@ -102,17 +106,21 @@ def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str
 
 
 def _mounted(spec: pb.ServiceSpec | None) -> set[str]:
+    """Returns the names of the spec's local volumes, except project folders."""
     mounts = local_mounts(spec.task_template) if spec is not None else ()
     return {mount.source for mount in mounts if not is_folder(mount)}
 
 
 def _changes_nodes(spec: pb.ServiceSpec) -> bool:
+    """Whether the service is replicated, so that a task's replacement may run on another node."""
     return spec.mode.WhichOneof("mode") in ("replicated", "replicated_job")
 
 
 def _binds_all(view: Tables, name: str, placements: list[pb.Placement]) -> bool:
     """Whether a claim of the volume keeps the tasks with these placements on one node."""
-    has_claim = claim_of(view, VolumeKey(name)) is not None or any(is_pinned(view, p) for p in placements)
+    has_claim = claim_of(view, VolumeKey(name)) is not None or any(
+        is_pinned(view, placement) for placement in placements
+    )
     return has_claim and not any(map(ignores_claims, placements))
 
 
@@ -120,4 +128,7 @@ def _may_use_different_nodes(view: Tables, placements: list[pb.Placement]) -> bo
     """Whether the constraints of these placements together allow more than one node."""
     if not all(placement.constraints for placement in placements):
         return True
-    return sum(any(node_matches(p.constraints, node) for p in placements) for node in view.nodes) > 1
+    return (
+        sum(any(node_matches(placement.constraints, node) for placement in placements) for node in view.nodes)
+        > 1
+    )

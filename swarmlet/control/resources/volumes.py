@@ -53,16 +53,22 @@ class Volumes(ControlBase):
     async def list_volumes(self, request: pb.ListVolumesRequest) -> pb.ListVolumesResponse:
         view = self.store.view
         desired = filters.read_filters(request.filters, _FILTERS)
-        nodes = {find_host(view, each, own_id=self.consensus.node_id).id for each in desired.get("node", ())}
+        nodes = {
+            find_host(view, reference, own_id=self.consensus.node_id).id
+            for reference in desired.get("node", ())
+        }
         names = {*view.nodes.index_keys("volume"), *view.volume_claims.index_keys("name")}
         response = pb.ListVolumesResponse()
         async for name in cooperatively(
-            sorted(n for n in names if filters.has_prefix(n, desired.get("name", ())))
+            sorted(name for name in names if filters.has_prefix(name, desired.get("name", ())))
         ):
-            response.volumes.extend(v for v in copies_of(view, name) if not nodes or v.node_id in nodes)
+            response.volumes.extend(
+                volume for volume in copies_of(view, name) if not nodes or volume.node_id in nodes
+            )
         return response
 
     async def claim_volume(self, request: pb.ClaimVolumeRequest) -> pb.ClaimVolumeResponse:
+        """Pins a volume or path to a node without copying data, and evicts tasks that use another copy."""
         key = claim_key(request.name, request.replica)
         warnings: list[str] = []
 
@@ -96,19 +102,22 @@ class Volumes(ControlBase):
         return pb.ClaimVolumeResponse(index=index, warnings=warnings)
 
     async def release_volume(self, request: pb.ReleaseVolumeRequest) -> pb.ReleaseVolumeResponse:
+        """Releases a volume's claim, and keeps its data. Refused while a pinned task uses the volume."""
         key = claim_key(request.name, request.replica)
         warnings: list[str] = []
 
         def release(transaction: Transaction) -> None:
             view = transaction.view
             check_not_moving(view, key.name)
-            claims = [c.spec for c in view.volume_claims.find("name", key.name) if not c.spec.released]
-            if not request.replica and any(each.replica != SHARED for each in claims):
-                places = sorted((each.replica, each.hostname) for each in claims)[:_NAMES_MAX]
+            claims = [
+                claim.spec for claim in view.volume_claims.find("name", key.name) if not claim.spec.released
+            ]
+            if not request.replica and any(spec.replica != SHARED for spec in claims):
+                places = sorted((spec.replica, spec.hostname) for spec in claims)[:_NAMES_MAX]
                 raise FailedPrecondition(
                     f"each replica has its own {describe_claimed(key.name)}: choose one with "
                     f'"swarmlet volume release '
-                    f'--replica N {key.name}" ({", ".join(f"{n} on {host}" for n, host in places)})'
+                    f'--replica N {key.name}" ({", ".join(f"{slot} on {host}" for slot, host in places)})'
                 )
             claim = claim_of(view, key)
             if claim is None:
@@ -128,6 +137,7 @@ class Volumes(ControlBase):
 
 
 def _check_can_take_over(view: Tables, node: pb.Node, elsewhere: Sequence[pb.Task]) -> None:
+    """Raises FailedPrecondition if a claim would evict serving tasks while `node` accepts no tasks."""
     names = sorted({task.service_name for task in elsewhere if is_serving(view, task)})[:_NAMES_MAX]
     if names and not takes_tasks(node):
         raise FailedPrecondition(
@@ -137,6 +147,7 @@ def _check_can_take_over(view: Tables, node: pb.Node, elsewhere: Sequence[pb.Tas
 
 
 def _claim_warnings(view: Tables, key: VolumeKey, node: pb.Node, elsewhere: Sequence[pb.Task]) -> list[str]:
+    """Returns the warnings for claiming a volume: replaced tasks, the old copy, and stale backups."""
     warnings = [
         f"the tasks of {name} that use another node's copy are replaced now"
         for name in sorted({task.service_name for task in elsewhere})
@@ -146,15 +157,16 @@ def _claim_warnings(view: Tables, key: VolumeKey, node: pb.Node, elsewhere: Sequ
         return warnings
     hostname = former.spec.hostname
     if view.nodes.get(former.spec.node_id) is not None:
-        way_back = f"swarmlet volume claim --force {volume_argument(key)} {hostname}"
-        warnings.append(f'the copy on {hostname} is kept, and "{way_back}" returns to it')
-    if saved := sorted(each.spec.name for each in view.services if key.name in saved_volumes(each)):
+        undo_command = f"swarmlet volume claim --force {volume_argument(key)} {hostname}"
+        warnings.append(f'the copy on {hostname} is kept, and "{undo_command}" returns to it')
+    if saved := sorted(service.spec.name for service in view.services if key.name in saved_volumes(service)):
         command = f"swarmlet backup now {' '.join(saved)}"
         warnings.append(f'a restore may bring back the data of {hostname} until you run "{command}"')
     return warnings
 
 
 def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
+    """Returns a warning that says where a released volume's data stays, and what its next task gets."""
     name = claim.spec.name
     where = "was on the removed node" if view.nodes.get(claim.spec.node_id) is None else "stays on"
     stays = f"the data of {describe_claimed(name)} {where} {claim.spec.hostname}"
@@ -175,7 +187,11 @@ def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
 
 def copies_of(view: Tables, name: str) -> list[pb.Volume]:
     """The volumes of this name: one for each node that has it or is claimed for it."""
-    claims = {c.spec.node_id: c for c in view.volume_claims.find("name", name) if not c.spec.released}
+    claims = {
+        claim.spec.node_id: claim
+        for claim in view.volume_claims.find("name", name)
+        if not claim.spec.released
+    }
     copies = {
         node_id: pb.Volume(name=name, node_id=node_id, hostname=claim.spec.hostname, claim=claim)
         for node_id, claim in claims.items()
@@ -187,7 +203,7 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
         copy = copies.setdefault(node.id, pb.Volume(name=name, node_id=node.id))
         copy.hostname = view.hostname(node.id)
         copy.exists = True
-        for unnamed in (each for each in node.description.volumes.unnamed if each.name == name):
+        for unnamed in (volume for volume in node.description.volumes.unnamed if volume.name == name):
             copy.unnamed.CopyFrom(unnamed)
         if marks := marks_of(view, name, node):
             copy.superseded.CopyFrom(marks[0])
@@ -253,6 +269,7 @@ def _claim_for_expected(transaction: Transaction, key: VolumeKey, hostname: str)
 
 
 def _check_path_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
+    """Raises FailedPrecondition for a system path or, unless forced, a path claimed for another node."""
     require_feature("pinning a path", PATH_CLAIMS_LEVEL, view.feature_level)
     hostname = view.hostname(node.id)
     claim = claim_of(view, key)
@@ -266,11 +283,17 @@ def _check_path_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced:
 
 
 def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool) -> None:
+    """Raises FailedPrecondition if the volume cannot be claimed for the node.
+
+    `is_forced` skips the checks for stale or missing data, but not the limit on claims or replica conflicts.
+    """
     hostname = view.hostname(node.id)
     claim = claim_of(view, key)
     if claim is None and len(view.volume_claims) >= CLAIMS_MAX:
         raise FailedPrecondition(f"there are {CLAIMS_MAX} claims already: remove volumes that nothing needs")
-    for other in (c.spec for c in view.volume_claims.find("name", key.name) if not c.spec.released):
+    for other in (
+        stored.spec for stored in view.volume_claims.find("name", key.name) if not stored.spec.released
+    ):
         if other.node_id == node.id and other.replica != key.replica:
             raise FailedPrecondition(
                 f"{describe_claimed(key.name)} on {hostname} belongs to replica {other.replica}"
@@ -292,7 +315,7 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
         )
     inventory = node.description.volumes
     if inventory.is_complete and key.name not in inventory.names and view.nodes.count("volume", key.name):
-        holders = ", ".join(sorted(view.hostname(each.id) for each in holders_of(view, key.name)))
+        holders = ", ".join(sorted(view.hostname(holder.id) for holder in holders_of(view, key.name)))
         raise FailedPrecondition(
             f"volume {key.name} is not on {hostname}, but on {holders}; with --force, tasks start on "
             f"{hostname} with an empty one"
@@ -319,4 +342,5 @@ def key_of(name: str, replica: int = SHARED) -> VolumeKey:
 
 
 def _of_replica(key: VolumeKey) -> str:
+    """Returns " for replica N" for a message; empty for the shared claim."""
     return "" if key.replica == SHARED else f" for replica {key.replica}"

@@ -94,9 +94,11 @@ class Webhooks(ControlBase):
 
     @cached_property
     def _recent_calls(self) -> deque[tuple[datetime, str]]:
+        """The time and service id of recent webhook calls, oldest first, for the rate limit."""
         return deque()
 
     def _count_call(self, service_id: str) -> None:
+        """Records a webhook call. Raises ResourceExhausted above the service's rate limit."""
         calls, now = self._recent_calls, self.now()
         while calls and abs(now - calls[0][0]) >= timedelta(minutes=1):
             calls.popleft()
@@ -108,7 +110,10 @@ class Webhooks(ControlBase):
 async def call_as_hook(
     control_for: Callable[[CallOptions], ControlInterface], digest: bytes, is_push: bool
 ) -> None:
-    """Calls a hook in its own name; without `is_push`, only looks for it. Raises NotFound."""
+    """Calls the webhook with this digest, with the webhook as the author. Raises NotFound.
+
+    Without `is_push`, only checks that the webhook exists.
+    """
     # From this manager's own state, so that guesses cost the leader nothing.
     request = pb.ListWebhooksRequest(digest=digest)
     known = (await control_for(CallOptions(may_be_stale=True)).list_webhooks(request)).webhooks
@@ -121,7 +126,7 @@ async def call_as_hook(
 
 @contextmanager
 def editing_tag(transaction: Transaction, name: str) -> Iterator[pb.FollowedTag]:
-    """Changes what is known of a tag, or creates it."""
+    """Yields the record of a followed image tag for editing, and creates the record if it is missing."""
     if (known := transaction.view.followed_tags.by_name(name)) is not None:
         with transaction.edit(known) as tag:
             yield tag
@@ -132,12 +137,14 @@ def editing_tag(transaction: Transaction, name: str) -> Iterator[pb.FollowedTag]
 
 
 def _owner(view: Tables, id_or_digest: str | bytes, missing: str) -> pb.Service:
+    """Returns the service that has this webhook. Raises NotFound with the message `missing`."""
     for service in view.services.find("webhook", id_or_digest):
         return service
     raise NotFound(missing)
 
 
 def _followed_tag(service: pb.Service) -> str:
+    """Returns the image tag that the service follows. Raises FailedPrecondition if it follows none."""
     if not (name := followed_tag(service.spec)):
         raise FailedPrecondition(
             f"service {service.spec.name} does not follow its image: turn that on with "

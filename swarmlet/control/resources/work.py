@@ -28,6 +28,7 @@ _SUBJECT_LENGTH: Final = 12
 
 class WorkRecords(ControlBase):
     async def get_work(self, request: pb.GetWorkRequest) -> pb.GetWorkResponse:
+        """Returns the command record of a subject, such as a stack, and the manager's current time."""
         view = self.store.view
         response = pb.GetWorkResponse(
             work=view.work.by_name(request.name), is_supported=view.feature_level >= WORK_LEVEL
@@ -36,7 +37,10 @@ class WorkRecords(ControlBase):
         return response
 
     async def begin_work(self, request: pb.BeginWorkRequest) -> pb.BeginWorkResponse:
-        """Replaces the subject's record. Raises Overtaken if a command that started later has done that."""
+        """Creates a command record, which supersedes the previous record of the same subject.
+
+        Raises Overtaken if a command that started later has already replaced that record.
+        """
         spec, operation_id = request.spec, self._operation_id(request.operation_id)
         if not (spec.name and spec.kind) or spec.ByteSize() > SPEC_BYTES_MAX:
             raise InvalidArgument(f"work needs a name and a kind, and has at most {SPEC_BYTES_MAX} bytes")
@@ -59,7 +63,7 @@ class WorkRecords(ControlBase):
                 transaction.delete(pb.Work, former.id)
                 if left := unfinished(former):
                     response.overtaken.CopyFrom(left[0])
-                    work.displaced.CopyFrom(min(left, key=lambda each: each.spec.is_partial))
+                    work.displaced.CopyFrom(min(left, key=lambda record: record.spec.is_partial))
                     work.displaced.ClearField("displaced")
                     # Its node may be restarting.
                     work.turn = former.turn if self._has_turn(former) else ""
@@ -69,7 +73,11 @@ class WorkRecords(ControlBase):
         return response
 
     async def update_work(self, request: pb.UpdateWorkRequest) -> pb.UpdateWorkResponse:
-        """Notes how the work stands. Raises Overtaken, also for work that has ended."""
+        """Renews a command record's lease, stores its state, and acquires or releases the restart lease.
+
+        Changes nothing if the command has ended, or the response has an `obstacle`. Raises Overtaken if the
+        command was superseded, even after it has ended.
+        """
         if request.state not in pb.WorkState.values() or request.lease_seconds > LEASE_SECONDS_MAX:
             raise InvalidArgument(f"unknown state of work, or a lease of more than {LEASE_SECONDS_MAX} s")
         response = pb.UpdateWorkResponse()
@@ -94,19 +102,26 @@ class WorkRecords(ControlBase):
         return response
 
     def _has_turn(self, work: pb.Work) -> bool:
-        """Also for a moment after an interruption: the node may be about to go down."""
+        """Whether the command holds an unexpired restart lease.
+
+        The lease outlasts an interruption of the command, because the node may be about to go down.
+        """
         return bool(work.turn) and self.now().timestamp() < work.expires_at.seconds
 
     def _obstacle(self, view: Tables, work: pb.Work, node_id: str) -> str:
-        """Returns why the work cannot have the turn for this node; empty if it can, or asks for none."""
+        """Says why the command cannot get the node's restart lease; empty if it can, or names no node."""
         for other in view.work if node_id else ():
-            is_left_to_it = other.turn == node_id and other.state != pb.WORK_STATE_RUNNING
-            if other.id != work.id and self._has_turn(other) and not is_left_to_it:
+            can_inherit_lease = other.turn == node_id and other.state != pb.WORK_STATE_RUNNING
+            if other.id != work.id and self._has_turn(other) and not can_inherit_lease:
                 return f"it is the turn of {view.hostname(other.turn)}, for {describe_work(other)}"
         return ""
 
     def _take_turn(self, transaction: Transaction, work: pb.Work) -> None:
-        """Writes all other work on nodes, so that of two commands that ask at once, one has to ask again."""
+        """Clears the restart lease of all other unfinished commands on nodes.
+
+        Their records are always written, so that one of two concurrent requests conflicts and has to retry. A
+        dead command of the same kind that still lists the leased node is superseded.
+        """
         for other in transaction.view.work:
             if other.id == work.id or not (other.spec.node_ids and unfinished(other)):
                 continue
@@ -121,9 +136,9 @@ class WorkRecords(ControlBase):
 
 
 def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None:
-    """Makes the entry depend on the record, which it also writes. Raises Overtaken.
+    """Adds a versioned write of the command record to the Raft entry, to fence off a superseded command.
 
-    So the entry is refused even if a takeover is already in the log, but not yet applied.
+    The entry is then refused even if a takeover is already in the log, but not yet applied. Raises Overtaken.
     """
     work = deepcopy(_current(transaction.view, work_id))
     work.has_changes = True
@@ -132,6 +147,7 @@ def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None
 
 
 def _current(view: Tables, work_id: str) -> pb.Work:
+    """Returns the command record with this id. Raises Overtaken if it was superseded."""
     work = view.work.get(work_id)
     if work is None:
         successors = view.work.by_id_prefix(work_id[:_SUBJECT_LENGTH])
@@ -142,10 +158,12 @@ def _current(view: Tables, work_id: str) -> pb.Work:
 
 
 def _overtaken(by: str) -> Overtaken:
+    """Builds the error for a command that was superseded by the command that `by` describes."""
     return Overtaken(f"{by} has overtaken this command, which changes nothing more")
 
 
 def _set_state(work: pb.Work, state: pb.WorkState.ValueType) -> None:
+    """Sets a command record's state, and clears the fields that an ended command no longer needs."""
     if state == pb.WORK_STATE_FINISHED and (not work.spec.is_partial or work.displaced.spec.is_partial):
         work.ClearField("displaced")
     # A command that was refused at once leaves nothing to finish.
@@ -158,8 +176,11 @@ def _set_state(work: pb.Work, state: pb.WorkState.ValueType) -> None:
 
 
 def _make_room(transaction: Transaction) -> None:
-    """Removes the oldest record, a finished one if possible: no number of dead commands blocks a new one."""
+    """Deletes the oldest command record if the table is full, a finished one if possible.
+
+    So no number of dead commands blocks a new command.
+    """
     records = transaction.view.work
     if len(records) >= RECORDS_MAX:
-        oldest = min(records, key=lambda each: (bool(unfinished(each)), each.expires_at.seconds))
+        oldest = min(records, key=lambda record: (bool(unfinished(record)), record.expires_at.seconds))
         transaction.delete(pb.Work, oldest.id)

@@ -29,7 +29,7 @@ _REPLICAS_MAX = 100
 
 
 def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
-    """Whether what the service writes at that path counts as data: it has not said that it can do without."""
+    """Whether the mount at `target` needs a backup: no label or placement setting marks it as disposable."""
     placement = spec.task_template.placement
     is_unpinned = placement.HasField("pin_volumes") and not placement.pin_volumes
     if (is_unpinned or placement.sticky_volumes) and not spec.HasField("backup"):
@@ -41,15 +41,18 @@ def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
 def data_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the service's volumes that need a backup, unless they are `unwritten_folders`."""
     mounts = local_mounts(service.spec.task_template)
-    return _names(service, [m for m in mounts if not m.read_only and needs_backup(service.spec, m.target)])
+    return _names(
+        service,
+        [mount for mount in mounts if not mount.read_only and needs_backup(service.spec, mount.target)],
+    )
 
 
 def unsaved_paths(spec: pb.ServiceSpec) -> list[str]:
-    """Returns the paths of the node in which the service may keep data. Only a dump can save that."""
+    """Returns the host paths with the service's data that no backup covers. Only a dump covers paths."""
     if dump_command(spec.backup):
         return []
-    paths = (each for each in storages(spec.task_template) if each.is_path)
-    return sorted({each.source for each in paths if needs_backup(spec, each.target)})
+    paths = (storage for storage in storages(spec.task_template) if storage.is_path)
+    return sorted({storage.source for storage in paths if needs_backup(spec, storage.target)})
 
 
 def describe_paths(paths: Collection[str]) -> str:
@@ -61,7 +64,9 @@ def saved_volumes(service: pb.Service) -> set[str]:
     """Returns the names of the volumes that the service's backup saves. A dump is of its first replica."""
     mounts = local_mounts(service.spec.task_template) if service.spec.HasField("backup") else []
     if dump_command(service.spec.backup):
-        return _names(service, [m for m in mounts if not (m.read_only or is_folder(m))], replicas=1)
+        return _names(
+            service, [mount for mount in mounts if not (mount.read_only or is_folder(mount))], replicas=1
+        )
     return _names(service, mounts)
 
 
@@ -91,11 +96,13 @@ def unsaved_volumes(
 
 
 def unsaved_warnings(unsaved: dict[str, list[str]]) -> list[str]:
+    """Returns a warning for each service in the result of `unsaved_volumes`; the last one adds advice."""
     lines = [f"no backup of the {describe_volumes(names)} of {service}" for service, names in unsaved.items()]
     return [*lines[:-1], f"{lines[-1]}.\n{ADVICE}"] if lines else []
 
 
 def unsaved_path_warnings(services: Iterable[pb.Service]) -> list[str]:
+    """Returns a warning for each service with host paths that no backup covers; the last adds advice."""
     unsaved = sorted((service.spec.name, unsaved_paths(service.spec)) for service in services)
     lines = [f"no backup of {describe_paths(paths)} of {service}" for service, paths in unsaved if paths]
     return [*lines[:-1], f"{lines[-1]}.\n{PATH_ADVICE}"] if lines else []

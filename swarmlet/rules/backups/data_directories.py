@@ -40,11 +40,11 @@ def directory_in(spec: pb.ServiceSpec, volume: str) -> DataDirectory | None:
     ]
     database = DATABASES.get(spec.backup.database)
     if database is not None and len(written) == 1:
-        return next(each for each in DIRECTORIES if each.family == database.family)
+        return next(directory for directory in DIRECTORIES if directory.family == database.family)
     # A volume's name may be a template.
     mounts = [mount for mount in written if mount.source == volume or len(written) == 1]
     paths = {posixpath.normpath(mount.target) for mount in mounts}
-    return next((each for each in DIRECTORIES if paths.intersection(each.paths)), None)
+    return next((directory for directory in DIRECTORIES if paths.intersection(directory.paths)), None)
 
 
 def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.Mount]:
@@ -56,7 +56,7 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
     written = [mount for mount in container.mounts if mount.source and not mount.read_only]
     if not written:
         return []
-    known = [path for each in DIRECTORIES for path in each.paths]
+    known = [path for directory in DIRECTORIES for path in directory.paths]
     chosen = [entry.removeprefix("PGDATA=") for entry in container.env if entry.startswith("PGDATA=")]
 
     def has_files(target: PurePosixPath) -> bool:
@@ -71,11 +71,11 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
 
 def file_patterns(root: str) -> list[str]:
     """Returns patterns for `restic find` that match the files of any data directory below the root."""
-    names = (name for each in DIRECTORIES for name in each.files)
+    names = (name for directory in DIRECTORIES for name in directory.files)
     return [f"{root}/{'*/' * depth}{name}" for name in names for depth in range(_DEPTH_MAX + 1)]
 
 
 def families_with(paths: Iterable[str]) -> list[str]:
     """Returns the databases that these files belong to."""
     names = set(map(posixpath.basename, paths))
-    return [each.family for each in DIRECTORIES if names.intersection(each.files)]
+    return [directory.family for directory in DIRECTORIES if names.intersection(directory.files)]

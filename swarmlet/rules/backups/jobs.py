@@ -79,6 +79,7 @@ def rehearsal_job(service: pb.Service) -> BackupJob:
 
 
 def job_with_key(service: pb.Service, key: str) -> BackupJob:
+    """Returns the service's restore test or its backup job, whichever the key names."""
     return rehearsal_job(service) if key.endswith(REHEARSAL) else service_job(service)
 
 

@@ -6,5 +6,8 @@ from swarmlet.api import pb
 
 
 def served_content(issued: pb.IssuedCertificate) -> tuple[str, str]:
-    """What tells certificates apart. The fingerprint covers the leaf and so its key, but not the chain."""
+    """Returns the fingerprint and the chain, by which certificates are compared.
+
+    The fingerprint covers the leaf and so its key, but not the chain.
+    """
     return issued.fingerprint, issued.chain_pem

@@ -92,7 +92,7 @@ def option_texts(route: pb.Route) -> list[str]:
     return [
         *(f"{key}={value}" for key, value in texts.items() if value),
         *(f"forward-auth-header={name}" for name in options.forward_auth.headers),
-        *(f"allow={each}" for each in options.allow),
+        *(f"allow={address_range}" for address_range in options.allow),
         *(f"header={name}:{value}" for name, value in sorted(options.headers.items())),
         *(key for key in _SWITCHES if getattr(options, key.replace("-", "_"))),
     ]
@@ -142,6 +142,7 @@ def canonical_ranges(texts: Iterable[str]) -> list[str]:
 
 
 def invalid(what: str, text: str, advice: str) -> InvalidArgument:
+    """Builds the error "invalid WHAT 'TEXT': ADVICE", and shortens a long text."""
     shown = text if len(text) <= _QUOTED_MAX else f"{text[:_QUOTED_MAX]}..."
     return InvalidArgument(f"invalid {what} {shown!r}: {advice}")
 
@@ -157,6 +158,7 @@ def _canonical_forward_auth(given: pb.ForwardAuth) -> pb.ForwardAuth:
 
 
 def _header_names(given: list[str]) -> list[str]:
+    """Returns the header names capitalized. Raises InvalidArgument for invalid, reserved or repeated ones."""
     if len(given) > HEADERS_MAX:
         raise InvalidArgument(f"too many headers: a route can have at most {HEADERS_MAX}")
     names = ["-".join(map(str.capitalize, name.split("-"))) for name in given]
@@ -171,6 +173,7 @@ def _header_names(given: list[str]) -> list[str]:
 
 
 def _header_value(name: str, value: str) -> str:
+    """Returns the header's value without surrounding space. Raises InvalidArgument."""
     if len(value) > HEADER_VALUE_LENGTH_MAX or not (value.isascii() and value.strip().isprintable()):
         limit = f"at most {HEADER_VALUE_LENGTH_MAX} ASCII characters"
         raise invalid("header", name, f"its value must be one line of {limit}")

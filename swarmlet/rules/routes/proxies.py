@@ -11,6 +11,7 @@ from swarmlet.rules.routes.router import ENTRY_POINTS
 
 
 def proxy_arguments(config: pb.RouterConfig) -> list[str]:
+    """Returns Traefik's arguments for the trusted proxies."""
     if not config.trusted_proxies:
         return []
     features = ["forwardedHeaders", "proxyProtocol"] if config.proxy_protocol else ["forwardedHeaders"]
@@ -22,8 +23,11 @@ def trusted_proxies_of(task: pb.Task) -> list[str]:
     """Returns the address ranges that a task of the router trusts."""
     flag = _flag("https", "forwardedHeaders")
     arguments = task.spec.container_spec.args
-    return next((each.removeprefix(flag).split(",") for each in arguments if each.startswith(flag)), [])
+    return next(
+        (argument.removeprefix(flag).split(",") for argument in arguments if argument.startswith(flag)), []
+    )
 
 
 def _flag(entry_point: str, feature: str) -> str:
+    """Returns Traefik's `trustedIPs` flag for a feature of an entry point, without its value."""
     return f"--entryPoints.{entry_point}.{feature}.trustedIPs="

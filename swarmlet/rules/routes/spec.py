@@ -34,7 +34,7 @@ def parse_route(text: str, *, needs_port: bool = True) -> pb.Route:
 
 
 def canonical_route(route: pb.Route) -> pb.Route:
-    """The stored form. Raises InvalidArgument."""
+    """Validates the route, and returns it in its normalized, stored form. Raises InvalidArgument."""
     host, path = canonical_host(route.host), _canonical_path(route.path)
     options = canonical_options(route)
     if not route.options.redirect_to and not 1 <= route.target_port <= _PORT_MAX:
@@ -94,12 +94,12 @@ def in_order(routes: Iterable[pb.Route]) -> list[pb.Route]:
 
 
 def target_ports(routes: Iterable[pb.Route]) -> set[int]:
-    """Redirects have none."""
+    """Returns the task ports that the routes lead to. Redirects have none."""
     return {route.target_port for route in routes if route.target_port}
 
 
 def target_in_task(route: pb.Route, own: Sequence[pb.Route]) -> int | None:
-    """Where a task that was made with the routes `own` serves a route of its service; None: nowhere.
+    """Returns the port at which a task created with the routes `own` serves `route`; None if it does not.
 
     If an update has given the route another port, the task goes on at the old one until it is replaced.
     """
@@ -131,7 +131,7 @@ def _canonical_path(text: str) -> str:
         raise invalid("path", text, f"it has more than {PATH_LENGTH_MAX} characters")
     path = text.removesuffix("/")
     first, *segments = path.split("/")
-    if first or not all(_SEGMENT.fullmatch(each) and each not in (".", "..") for each in segments):
+    if first or not all(_SEGMENT.fullmatch(segment) and segment not in (".", "..") for segment in segments):
         raise invalid(
             "path", text, "write a plain prefix like /api/v1, with ASCII letters, digits and . _ ~ @ + -"
         )

@@ -35,6 +35,7 @@ _KEEP_PATHS: Final = tuple(
 
 
 def traffic_arguments(config: pb.RouterConfig) -> list[str]:
+    """Returns Traefik's arguments for metrics, the access log, and passing paths on unchanged."""
     return [
         *(() if config.no_metrics else _METRICS),
         *(_ACCESS_LOG if config.access_log else ()),
