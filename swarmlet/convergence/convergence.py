@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
@@ -27,6 +26,7 @@ from swarmlet.api.taskstate import has_closed_port, is_desired, is_running, is_r
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
 from swarmlet.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
+from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.budget import describe_wait
@@ -58,30 +58,10 @@ SETTLING_SECONDS = 1.0
 SLOW_SECONDS = 10.0
 READY_SECONDS = 30.0
 """How long a task that belongs to no update may take to be ready. After that, the command only warns."""
-CRASH_LOOP_SECONDS = 30.0
-"""After a crash within this time, the slot's next task must run for longer than the crashed one did."""
 
 ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
 
 Nodes = Callable[[], Mapping[str, pb.Node]]
-
-
-@dataclass
-class _SlotHistory:
-    """What `evaluate` remembers of a slot until the next call."""
-
-    best: float = -1
-    best_since: float = 0
-    troubled_since: float | None = None
-    first_failure_at: float | None = None
-    """Unlike `troubled_since`, this is not reset by a task that runs well for a while."""
-    steady_task_id: str = ""
-    """The last task that was seen running beyond the monitor time."""
-    steady_seconds: float = 0
-    crashed_after_seconds: float = 0
-    """How long such a task had run when it crashed."""
-    forgiven: set[str] = field(default_factory=set)
-    """Tasks that failed before one ran well."""
 
 
 class Convergence:
@@ -123,7 +103,7 @@ class Convergence:
         self._given_up_since: float | None = None
         self._awaited = ""
         self._stalled_since: float | None = None
-        self._courses: dict[Key, _SlotHistory] = {}
+        self._histories: dict[Key, SlotHistory] = {}
         self._has_rolled = False
         self._step = ""
         self._has_stopped_tasks = False
@@ -318,21 +298,40 @@ class Convergence:
         own = ([*filter(is_desired, slot.current), *slot.recent] for slot in slots)
         return {slot_of(tasks[0]): SlotTasks(tasks) for tasks in own if tasks}
 
-    def _slot(self, service: pb.Service, key: Key, state: SlotTasks, now: float) -> Slot:
-        course = self._courses.setdefault(key, _SlotHistory())
-        task = state.task
+    def _slot(self, service: pb.Service, key: Key, slot_tasks: SlotTasks, now: float) -> Slot:
+        """Evaluates whether one slot is up, settled, failing or slow, and updates the slot's history."""
+        history = self._histories.setdefault(key, SlotHistory())
+        task = slot_tasks.task
         hostname = "" if task.slot else self._hostname(task.node_id)
-        slot = Slot(self._name_of(task), task, state.phase, hostname)
-        # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
-        stopped = [
-            age_order(t)
-            for t in state.tasks
-            if t.HasField("running_since") and t.status.state == pb.TASK_STATE_SHUTDOWN
-        ]
-        recent = (t for t in state.failures if not stopped or age_order(t) > max(stopped))
-        failed = [t for t in recent if t.id not in course.forgiven]
-        if course.steady_seconds < CRASH_LOOP_SECONDS and any(t.id == course.steady_task_id for t in failed):
-            course.crashed_after_seconds = course.steady_seconds
+        slot = Slot(self._name_of(task), task, slot_tasks.phase, hostname)
+        failed = history.unresolved_failures(slot_tasks)
+        history.record_crash(failed)
+        self._set_monitor_times(service, slot, failed, now)
+
+        is_rolling = service.update_status.state in ROLLING
+        awaits_port = has_closed_port(task) and (is_rolling or slot.running_seconds < READY_SECONDS)
+        is_serving = is_running_healthy(task) and not awaits_port
+        is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
+        if is_steady:
+            history.record_steady(slot, failed)
+        else:
+            self._set_trouble(slot, failed)
+        must_complete = self._must_complete or is_job(service.spec.mode)
+        slot.is_up = slot.is_done or (is_serving and not must_complete and not slot.trouble)
+        _extend_monitor_after_crash(service, slot, history)
+        slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0
+
+        is_troubled = not is_steady and (bool(slot.trouble) or self._is_too_slow(task))
+        history.record_trouble(now, is_troubled=is_troubled, is_failing=bool(failed) and not is_steady)
+        if slot.trouble and not is_rolling and any(map(has_timed_out, failed)):
+            # The failed task's node has already waited for the port.
+            history.troubled_since = history.best_since
+        self._track_progress(slot, history, now, awaits_port=awaits_port)
+        return slot
+
+    def _set_monitor_times(self, service: pb.Service, slot: Slot, failed: list[pb.Task], now: float) -> None:
+        """Sets how long the slot's task has run and must still run, or notes that it has yet to start."""
+        task = slot.task
         if is_running(task):
             # A finished rollout has already watched the tasks that it leaves.
             is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
@@ -340,42 +339,21 @@ class Convergence:
             slot.left_seconds = 0 if is_watched else max(0.0, monitor_of(service) - slot.running_seconds)
         elif not is_terminal(task.status.state):
             self._seen_starting.add(task.id)
-        is_rolling = service.update_status.state in ROLLING
-        is_awaited = has_closed_port(task) and (is_rolling or slot.running_seconds < READY_SECONDS)
-        is_serving = is_running_healthy(task) and not is_awaited
-        is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
-        if is_steady:
-            course.forgiven.update(t.id for t in failed)
-            course.steady_task_id, course.steady_seconds = task.id, slot.running_seconds
-        else:
-            # While a task waits for a dependency, that says more than how the last one ended.
-            last = None if awaited_service_of(task) else max(failed, key=age_order, default=None)
-            slot.trouble = _describe_problem(slot, last)
-            slot.name = name_with_node(slot.name, last, lambda node_id: self._nodes().get(node_id))
-        is_to_end = self._must_complete or is_job(service.spec.mode)
-        slot.is_up = slot.is_done or (is_serving and not is_to_end and not slot.trouble)
-        if course.crashed_after_seconds and is_running(task):
-            required_seconds = course.crashed_after_seconds + max(monitor_of(service), 2 * REQUEUE_SECONDS)
-            slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
-        slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0
-        if is_steady or not (slot.trouble or self._is_too_slow(task)):
-            course.troubled_since = None
-        elif course.troubled_since is None:
-            course.troubled_since = now if course.first_failure_at is None else course.first_failure_at
-        if failed and not is_steady and course.first_failure_at is None:
-            course.first_failure_at = now
-        if slot.trouble and service.update_status.state not in ROLLING and any(map(has_timed_out, failed)):
-            # Its node has already waited for the port.
-            course.troubled_since = course.best_since
-        has_ended = is_terminal(task.status.state) and not slot.is_done
-        rank = 0 if has_ended else task.status.state + 0.5 * slot.is_settled
-        if rank > course.best:
-            course.best = rank
-            course.best_since = self._progress_at = now
-        slow_seconds = 2 * REQUEUE_SECONDS if is_awaited else SLOW_SECONDS
-        if not slot.is_up and now - course.best_since >= slow_seconds:
-            slot.slow_step = self._step_of(task)
-        return slot
+
+    def _set_trouble(self, slot: Slot, failed: list[pb.Task]) -> None:
+        """Sets `slot.trouble`, and adds the node to `slot.name` if that node caused the last failure."""
+        # While a task waits for a dependency, that says more than how the last one ended.
+        last_failed = None if awaited_service_of(slot.task) else max(failed, key=age_order, default=None)
+        slot.trouble = _describe_problem(slot, last_failed)
+        slot.name = name_with_node(slot.name, last_failed, lambda node_id: self._nodes().get(node_id))
+
+    def _track_progress(self, slot: Slot, history: SlotHistory, now: float, *, awaits_port: bool) -> None:
+        """Restarts the wait timeout if the slot has advanced, or sets `slot.slow_step` if it is stuck."""
+        if history.record_progress(slot, now):
+            self._progress_at = now
+        slow_seconds = 2 * REQUEUE_SECONDS if awaits_port else SLOW_SECONDS
+        if not slot.is_up and now - history.best_since >= slow_seconds:
+            slot.slow_step = self._step_of(slot.task)
 
     def _step_of(self, task: pb.Task) -> str:
         """Describes the task's state and, if it waits on a node, that node and the cause."""
@@ -486,7 +464,7 @@ class Convergence:
             raise GaveUp(self.name, {"it has not stopped": names}, self._timeout, is_new=True)
         pairs = [(slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble]
         status.troubles = together(pairs)
-        histories = [self._courses[key] for key in status.slots]
+        histories = [self._histories[key] for key in status.slots]
         wait = status.service.budget_wait
         if not wait.is_stalled:
             if wait.reason != self._awaited:
@@ -525,6 +503,13 @@ def monitor_of(service: pb.Service) -> float:
     """How many seconds a new task must run to count as stable."""
     config = service.spec.update_config
     return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+
+
+def _extend_monitor_after_crash(service: pb.Service, slot: Slot, history: SlotHistory) -> None:
+    """Sets `slot.left_seconds` so that a running task must outlast a predecessor that crashed early."""
+    if history.crashed_after_seconds and is_running(slot.task):
+        required_seconds = history.crashed_after_seconds + max(monitor_of(service), 2 * REQUEUE_SECONDS)
+        slot.left_seconds = max(0.0, required_seconds - slot.running_seconds)
 
 
 def _has_failed_with_log(task: pb.Task) -> bool:

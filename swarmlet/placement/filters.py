@@ -66,11 +66,9 @@ def _ready(task: pb.Task) -> Check:
         is_exempt = is_router(task) or task.service_id == BACKUP_SERVICE
         if is_up and is_exempt and not describe_departure(account.node):
             return ()
-        return [
-            describe_departure(account.node) or _STANDINGS[account.node.spec.availability]
-            if is_up
-            else "down"
-        ]
+        if not is_up:
+            return ["down"]
+        return [describe_departure(account.node) or _STANDINGS[account.node.spec.availability]]
 
     return check
 
@@ -183,11 +181,8 @@ def _encryption(task: pb.Task) -> Check | None:
             reason = reason or networks.UNENCRYPTED_TASKS
         return [reason] if reason else ()
 
-    return (
-        check
-        if any(networks.is_encrypted(attachment.network) for attachment in task.networks_attachments)
-        else None
-    )
+    is_needed = any(networks.is_encrypted(attachment.network) for attachment in task.networks_attachments)
+    return check if is_needed else None
 
 
 def _routes(task: pb.Task) -> Check | None:
@@ -370,12 +365,9 @@ class Pipeline:
         """Why this node cannot run the task; empty if it can."""
         for node_filter, check in self._checks:
             if lacking := ", ".join(check(account)):
-                is_unavailable = node_filter.check_for is _ready
-                return (
-                    f"the node is {lacking}"
-                    if is_unavailable
-                    else f"{node_filter.message.format('that node')}: {lacking}"
-                )
+                if node_filter.check_for is _ready:
+                    return f"the node is {lacking}"
+                return f"{node_filter.message.format('that node')}: {lacking}"
         return ""
 
     def explain(self) -> tuple[str, str]:

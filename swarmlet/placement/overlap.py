@@ -120,7 +120,7 @@ def guarded_share(view: Tables, task: pb.Task, service_id: str = "") -> str:
 
     Other nodes can open that data too, but must not while the task may run.
 
-    No time makes that safe: a successor waits until the task's end is known, or its node is removed.
+    No timeout is safe: a successor waits until the task's end is known, or its node is removed.
     `service_id` is the successor's, whose settings count. By default it is the task's own.
     """
     if not task.slot or task.one_off or not task.spec.container_spec.mounts:
@@ -150,7 +150,7 @@ def exclude_each_other(one: pb.Task, other: pb.Task) -> bool:
 def _why_once(view: Tables, task: pb.Task) -> str:
     """Says why the task must not run twice; empty if it may.
 
-    That is so for a job, and for a migration that other services wait for in the last deployed Compose files.
+    It must not if it is a job, or a migration that other services wait for in the last deployed files.
     """
     if task.HasField("job_iteration"):
         return "it is a job"

@@ -68,9 +68,8 @@ def task_changes(
                 (changes.kept if is_paused else changes.removed).append(task)
     else:
         missing = spec.mode.replicated.replicas - len(taken)
-        changes.created = list(
-            islice(((number, "") for number in count(1) if (number, "") not in taken), max(missing, 0))
-        )
+        free_slots = ((number, "") for number in count(1) if (number, "") not in taken)
+        changes.created = list(islice(free_slots, max(missing, 0)))
         order = sorted(taken, reverse=True) if has_identity(spec.task_template) else _by_expendability(taken)
         changes.removed = [taken.pop(slot) for slot in order[: max(-missing, 0)]]
     for task in taken.values():

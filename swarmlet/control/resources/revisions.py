@@ -195,11 +195,12 @@ def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevi
     has_previous = service.HasField("previous_spec") and not is_same_revision(
         service.previous_spec, service.spec
     )
+    specs = [service.previous_spec, service.spec] if has_previous else [service.spec]
     revisions = [
         pb.ServiceRevision(
             service_id=service.id, number=number, spec=spec, network_names=_network_names(view, spec)
         )
-        for number, spec in enumerate([service.previous_spec] * has_previous + [service.spec], start=1)
+        for number, spec in enumerate(specs, start=1)
     ]
     status, newest = service.update_status, revisions[-1]
     newest.is_rollback = status.state in ROLLED_BACK

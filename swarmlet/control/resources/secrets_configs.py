@@ -155,10 +155,8 @@ class Payloads(ControlBase):
                 check_secret_change(transaction.view, name, None)
                 check_acme_secret_change(transaction.view, name, None)
             versions = table.find("name", name)
-            users = [
-                service.spec.name
-                for service in _users(transaction.view, table.kind, {version.id for version in versions})
-            ]
+            version_ids = {version.id for version in versions}
+            users = [service.spec.name for service in _users(transaction.view, table.kind, version_ids)]
             users += _held_back_users(transaction.view, table.kind, versions) - set(users)
             if table.kind == "secret":
                 routed = transaction.view.services.find("password_secret", name)

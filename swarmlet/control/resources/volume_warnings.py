@@ -86,11 +86,11 @@ def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str
 
     def targets(task: pb.TaskSpec) -> set[str]:
         is_inherited = task.placement.pin_volumes and spec.mode.WhichOneof("mode") == "replicated"
+        if is_inherited or ignores_claims(task.placement):
+            return set()
         return {
             mount.target
-            for mount in (
-                () if is_inherited or ignores_claims(task.placement) else task.container_spec.mounts
-            )
+            for mount in task.container_spec.mounts
             if mount.type == pb.MOUNT_TYPE_VOLUME
             and not (mount.source or mount.read_only)
             and is_local(mount.volume_options.driver_config)

@@ -1,0 +1,74 @@
+"""What `Convergence` remembers of a slot between evaluations: its progress, failures and crash loops."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_terminal
+from swarmlet.convergence.results import Slot
+from swarmlet.rules.slot_tasks import SlotTasks, age_order
+
+CRASH_LOOP_SECONDS = 30.0
+"""After a crash within this time, the slot's next task must run for longer than the crashed one did."""
+
+
+@dataclass
+class SlotHistory:
+    """One slot's past. A task is steady once it is done, or serves and has run for the monitor time."""
+
+    best_rank: float = -1
+    """The most advanced task state that the slot has reached, plus 0.5 if it settled in that state."""
+    best_since: float = 0
+    troubled_since: float | None = None
+    """Since when the wait timeout applies to the slot; None while it does not."""
+    first_failure_at: float | None = None
+    """Unlike `troubled_since`, this is not reset by a task that runs well for a while."""
+    steady_task_id: str = ""
+    """The last task that was seen running beyond the monitor time."""
+    steady_seconds: float = 0
+    crashed_after_seconds: float = 0
+    """How long such a task had run when it crashed."""
+    forgiven: set[str] = field(default_factory=set)
+    """The ids of the tasks that failed before a later task was steady."""
+
+    def unresolved_failures(self, slot_tasks: SlotTasks) -> list[pb.Task]:
+        """Returns the slot's failed tasks, except those after which another task has run well."""
+        # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
+        stopped = [
+            age_order(task)
+            for task in slot_tasks.tasks
+            if task.HasField("running_since") and task.status.state == pb.TASK_STATE_SHUTDOWN
+        ]
+        recent = (task for task in slot_tasks.failures if not stopped or age_order(task) > max(stopped))
+        return [task for task in recent if task.id not in self.forgiven]
+
+    def record_crash(self, failed: list[pb.Task]) -> None:
+        """Records how long the last steady task ran, if it failed within CRASH_LOOP_SECONDS."""
+        ran_briefly = self.steady_seconds < CRASH_LOOP_SECONDS
+        if ran_briefly and any(task.id == self.steady_task_id for task in failed):
+            self.crashed_after_seconds = self.steady_seconds
+
+    def record_steady(self, slot: Slot, failed: list[pb.Task]) -> None:
+        """Records that the slot's task is steady, so that the `failed` tasks no longer count."""
+        self.forgiven.update(task.id for task in failed)
+        self.steady_task_id, self.steady_seconds = slot.task.id, slot.running_seconds
+
+    def record_trouble(self, now: float, *, is_troubled: bool, is_failing: bool) -> None:
+        """Starts or clears the slot's wait timeout, which counts from its first failure if it had one."""
+        if not is_troubled:
+            self.troubled_since = None
+        elif self.troubled_since is None:
+            self.troubled_since = now if self.first_failure_at is None else self.first_failure_at
+        if is_failing and self.first_failure_at is None:
+            self.first_failure_at = now
+
+    def record_progress(self, slot: Slot, now: float) -> bool:
+        """Records how far the slot has come, and returns whether that is farther than ever before."""
+        state = slot.task.status.state
+        has_ended = is_terminal(state) and not slot.is_done
+        rank = 0 if has_ended else state + 0.5 * slot.is_settled
+        if rank <= self.best_rank:
+            return False
+        self.best_rank, self.best_since = rank, now
+        return True
