@@ -12,8 +12,8 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.dashboard.request_context import PARTS
+from swarmlet.monitoring.quorum_status import managers_of
 from swarmlet.monitoring.rows import Row, node_row
-from swarmlet.monitoring.standing import managers_of
 from swarmlet.transport.addresses import join_address, split_address
 
 

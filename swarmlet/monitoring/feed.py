@@ -21,9 +21,9 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.monitoring.problems.detection import Problem
+from swarmlet.monitoring.quorum_status import STALE, read_quorum_status
 from swarmlet.monitoring.rows import ROWS
 from swarmlet.monitoring.shared_poller import SharedPoller
-from swarmlet.monitoring.standing import STALE, standing_of
 from swarmlet.monitoring.view_model import ViewModel
 
 if TYPE_CHECKING:
@@ -135,7 +135,9 @@ class Feed(SharedPoller):
 
     async def _poll(self) -> None:
         while True:
-            self._view_model.set_quorum_status(await standing_of(self._node, self._view_model.standing))
+            self._view_model.set_quorum_status(
+                await read_quorum_status(self._node, self._view_model.standing)
+            )
             self._changed.set()
             await asyncio.sleep(POLL_SECONDS)
 

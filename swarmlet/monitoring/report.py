@@ -11,7 +11,7 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.control.interface import CallOptions
 from swarmlet.monitoring.feed import EVERYTHING, apply_in_slices
 from swarmlet.monitoring.problems.detection import Problem
-from swarmlet.monitoring.standing import STALE, standing_of
+from swarmlet.monitoring.quorum_status import STALE, read_quorum_status
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
         if node.info().leader_id:
             raise
         view_model, is_current = await _read(node, STALE), False
-    view_model.set_quorum_status(await standing_of(node, NO_STANDING))
+    view_model.set_quorum_status(await read_quorum_status(node, NO_STANDING))
     now = time.time()
     view_model.changes(now, is_complete=True)
     return pb.ListProblemsResponse(

@@ -16,7 +16,7 @@ from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import in_state_since, is_running
 from swarmlet.ca.certificate_state import error_of, expiring_from
-from swarmlet.compose.up.deployed import SOURCE_LABEL
+from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
 from swarmlet.rules.closed_ports import describe_closed

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, TooOld
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.updatestate import is_rolling_back
-from swarmlet.compose.up.deployed import SOURCE_LABEL
+from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.control.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.rules.routes.router import ROUTER_NAME

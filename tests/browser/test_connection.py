@@ -18,7 +18,7 @@ from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.compose.up.deployed import SOURCE_LABEL
+from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.dashboard import auth, websocket
 from swarmlet.monitoring import feed
 from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page

@@ -15,21 +15,21 @@ from typing import Any, NamedTuple
 from swarmlet.api import pb
 from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up import folders
-from swarmlet.compose.up.archive import Archive, pack
 from swarmlet.compose.up.changes import FileChanges
-from swarmlet.compose.up.completeness import Use
-from swarmlet.compose.up.contents import Contents
-from swarmlet.compose.up.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
-from swarmlet.compose.up.folders import CannotSend
+from swarmlet.compose.up.checkout import folders
+from swarmlet.compose.up.checkout.archive import Archive, pack
+from swarmlet.compose.up.checkout.completeness import Use
+from swarmlet.compose.up.checkout.folders import CannotSend
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
-from swarmlet.compose.up.links import stray_link
+from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import object_name, service_name
-from swarmlet.compose.up.nesting import INNER, SECONDARY, is_pinned
-from swarmlet.compose.up.proposal import Entry, propose, unsent_in_volume
-from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.single_file import version_to_send
-from swarmlet.compose.up.sources import Sources, may_create, slug
+from swarmlet.compose.up.ownership.nesting import INNER, SECONDARY, is_pinned
+from swarmlet.compose.up.ownership.proposal import Entry, propose, unsent_in_volume
+from swarmlet.compose.up.ownership.sources import Sources, may_create, slug
+from swarmlet.compose.up.swarm.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
+from swarmlet.compose.up.sync.contents import Contents
+from swarmlet.compose.up.sync.links import stray_link
+from swarmlet.compose.up.sync.single_file import version_to_send
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import (
     COPIES_LABEL,

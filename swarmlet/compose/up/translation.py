@@ -22,13 +22,13 @@ from swarmlet.compose.convert import (
 from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
-from swarmlet.compose.up.completeness import Use, build_uses, check_checkout
-from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.checkout.completeness import Use, build_uses, check_checkout
 from swarmlet.compose.up.kinds import Mount
+from swarmlet.compose.up.loading.reader import Application
+from swarmlet.compose.up.loading.support import check_support
 from swarmlet.compose.up.mounts import Mounts, Source
 from swarmlet.compose.up.names import dns_name, object_name, service_name
-from swarmlet.compose.up.proposal import Entry
-from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.ownership.proposal import Entry
 from swarmlet.compose.up.service import (
     as_stack_service,
     by_target,
@@ -36,7 +36,7 @@ from swarmlet.compose.up.service import (
     network_of_mode,
     own_mounts,
 )
-from swarmlet.compose.up.support import check_support
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.validation import validate
 from swarmlet.rules.notices import Notice
 

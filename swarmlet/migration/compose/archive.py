@@ -15,8 +15,8 @@ from typing import IO
 
 from swarmlet.api import pb
 from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
-from swarmlet.compose.up.archive import Member, read_archive
-from swarmlet.compose.up.git import GitFailed, blob_ids, committed_blobs, dropped_files
+from swarmlet.compose.up.checkout.archive import Member, read_archive
+from swarmlet.compose.up.checkout.git import GitFailed, blob_ids, committed_blobs, dropped_files
 from swarmlet.compose.up.translation import Translation
 from swarmlet.migration.compose.old_server import MOUNT_POINT
 from swarmlet.migration.compose.tracking import Index

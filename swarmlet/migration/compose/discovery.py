@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global
 from swarmlet.client.errors import CliError
-from swarmlet.compose.up.nesting import shown
+from swarmlet.compose.up.ownership.nesting import shown
 from swarmlet.compose.up.translation import Translation
 from swarmlet.migration.compose.archive import ProjectFiles, project_files, subfolders
 from swarmlet.migration.compose.old_server import OldServer

@@ -7,7 +7,7 @@ import posixpath
 from functools import cache
 from pathlib import PurePosixPath
 
-from swarmlet.compose.up.git import SUBMODULE_MODE, GitFailed, parse_index
+from swarmlet.compose.up.checkout.git import SUBMODULE_MODE, GitFailed, parse_index
 from swarmlet.migration.compose.old_server import OldServer
 
 Index = dict[PurePosixPath, str]

@@ -16,8 +16,8 @@ from swarmlet.compose.build_section import with_build
 from swarmlet.compose.convert import convert
 from swarmlet.compose.limits import read_file
 from swarmlet.compose.project import Source, read
-from swarmlet.compose.up import schema as project_schema
-from swarmlet.compose.up.deployed import Deployed
+from swarmlet.compose.up.loading import schema as project_schema
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.up.translation import translate
 from swarmlet.compose.validation import validate
 from swarmlet.compose.yaml_loader import ComposeError

@@ -13,8 +13,8 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.stack_client import cluster_of, result_of
-from swarmlet.compose.up.discovery import Origin
-from swarmlet.compose.up.git import head_commit, lacks_commit
+from swarmlet.compose.up.checkout.git import head_commit, lacks_commit
+from swarmlet.compose.up.loading.discovery import Origin
 from swarmlet.rules.notices import Notice
 from swarmlet.stack.history import ServiceHistory, read_histories
 

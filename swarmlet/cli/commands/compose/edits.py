@@ -31,8 +31,8 @@ from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.up.changes import listed
+from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import object_name, service_name
-from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, translate
 from swarmlet.stack.history import Histories
 from swarmlet.stack.plan import DeploymentPlan, ServiceChange, make_plan

@@ -15,8 +15,8 @@ from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.work import Work
-from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.loading.reader import Application
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.up.translation import Translation, translate
 from swarmlet.migration.compose import transfer
 from swarmlet.migration.compose.discovery import Discovery

@@ -32,9 +32,9 @@ from swarmlet.client.requests import stack_filter, warn
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
 from swarmlet.client.work import Work
-from swarmlet.compose.up.deployed import untracked_sources
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies
+from swarmlet.compose.up.swarm.deployed import untracked_sources
 from swarmlet.rules.backups.coverage import describe_paths
 from swarmlet.rules.project_files import folder_names
 from swarmlet.rules.scaling import how_to_stop

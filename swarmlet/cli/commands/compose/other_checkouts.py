@@ -11,8 +11,8 @@ from swarmlet.cli.commands.compose.commits import deployed_commit
 from swarmlet.client.client import Client
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.compose.convert import Stack
-from swarmlet.compose.up import git
-from swarmlet.compose.up.discovery import Origin
+from swarmlet.compose.up.checkout import git
+from swarmlet.compose.up.loading.discovery import Origin
 from swarmlet.compose.up.names import service_name
 from swarmlet.rules.notices import Notice
 

@@ -13,11 +13,11 @@ from swarmlet.client import attention
 from swarmlet.client.terminal import one_line
 from swarmlet.compose.project import Source
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up.amendment import amended
 from swarmlet.compose.up.changes import listed
-from swarmlet.compose.up.owners import Owner
-from swarmlet.compose.up.proposal import Entry, as_lists, as_yaml
-from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.loading.reader import Application
+from swarmlet.compose.up.ownership.amendment import amended
+from swarmlet.compose.up.ownership.owners import Owner
+from swarmlet.compose.up.ownership.proposal import Entry, as_lists, as_yaml
 from swarmlet.compose.yaml_loader import parse
 from swarmlet.rules.notices import Notice
 

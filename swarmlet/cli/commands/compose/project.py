@@ -21,20 +21,20 @@ from swarmlet.client.requests import stack_filter
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
     from swarmlet.compose.project import Project
-    from swarmlet.compose.up.discovery import Options, Origin
-    from swarmlet.compose.up.reader import Application
+    from swarmlet.compose.up.loading.discovery import Options, Origin
+    from swarmlet.compose.up.loading.reader import Application
 
 
 def read(selected: Sequence[str], variables: Mapping[str, str] | None = None) -> Application:
     """Reads the project, with `variables` beside those of the environment."""
-    from swarmlet.compose.up.reader import read_application
+    from swarmlet.compose.up.loading.reader import read_application
 
     return read_application(origin(variables), _read_file, selected)
 
 
 def has_files() -> bool:
     """Whether Compose files are named or found, valid or not."""
-    from swarmlet.compose.up.discovery import NoFiles
+    from swarmlet.compose.up.loading.discovery import NoFiles
 
     try:
         origin()
@@ -45,7 +45,7 @@ def has_files() -> bool:
 
 def name() -> str:
     """The project's name. It needs no valid file, and none at all if it is given."""
-    from swarmlet.compose.up.discovery import checked_name
+    from swarmlet.compose.up.loading.discovery import checked_name
 
     given = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
     return checked_name(given) if given else origin().name
@@ -88,7 +88,7 @@ def as_file(project: Project) -> dict[str, Any]:
 
 
 def _options() -> Options:
-    from swarmlet.compose.up.discovery import Options
+    from swarmlet.compose.up.loading.discovery import Options
 
     group = click.get_current_context().parent
     assert group is not None
@@ -97,14 +97,14 @@ def _options() -> Options:
 
 def origin(variables: Mapping[str, str] | None = None) -> Origin:
     """Finds what the project is read from. Raises SwarmletError."""
-    from swarmlet.compose.up.discovery import discover
+    from swarmlet.compose.up.loading.discovery import discover
 
     return discover(_options(), {**os.environ, **(variables or {})}, Path.cwd(), _read_file)
 
 
 def _read_file(path: Path) -> bytes:
     from swarmlet.compose.limits import read_file, read_stream
-    from swarmlet.compose.up.discovery import STANDARD_INPUT
+    from swarmlet.compose.up.loading.discovery import STANDARD_INPUT
 
     if str(path) != STANDARD_INPUT:
         return read_file(path)

@@ -40,8 +40,8 @@ from swarmlet.compose.convert import Stack
 from swarmlet.compose.project import absolute
 from swarmlet.compose.syntax import split_volume
 from swarmlet.compose.up.kinds import LOCAL
+from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
-from swarmlet.compose.up.reader import Application
 from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.second_server import starts_second_server

@@ -21,8 +21,8 @@ from swarmlet.client.errors import DaemonError
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
+from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
-from swarmlet.compose.up.reader import Application
 from swarmlet.stack.history import read_histories
 
 _MARK = "81726354{:04}"

@@ -31,9 +31,9 @@ from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
 from swarmlet.client.work import Work
 from swarmlet.compose.convert import Stack
-from swarmlet.compose.up.deployed import Deployed, find_deployed
-from swarmlet.compose.up.reader import Application
-from swarmlet.compose.up.stale_files import stale_file_notices
+from swarmlet.compose.up.loading.reader import Application
+from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
+from swarmlet.compose.up.sync.stale_files import stale_file_notices
 from swarmlet.compose.up.translation import Translation, translate, with_builds
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets

@@ -233,7 +233,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
 def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
     """Warnings about what `compose up`, or another place in the file, would carry out."""
     from swarmlet.compose import EXTENSION, host_settings
-    from swarmlet.compose.up.support import supported_keys
+    from swarmlet.compose.up.loading.support import supported_keys
 
     if keys := supported_keys(project.findings.ignored):
         yield f'"swarmlet compose up" carries out what a stack ignores: {", ".join(keys)}'

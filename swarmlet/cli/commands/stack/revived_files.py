@@ -11,10 +11,10 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.client.client import Client
-from swarmlet.compose.up.archive import read_archive
 from swarmlet.compose.up.changes import short_names
-from swarmlet.compose.up.deployed import SOURCE_LABEL
-from swarmlet.compose.up.nesting import shown
+from swarmlet.compose.up.checkout.archive import read_archive
+from swarmlet.compose.up.ownership.nesting import shown
+from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import is_folder
 from swarmlet.stack.plan import DeploymentPlan

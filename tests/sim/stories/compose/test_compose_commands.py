@@ -12,7 +12,7 @@ from unittest import mock
 import yaml
 
 from swarmlet.cli.wait import published_ports
-from swarmlet.compose.up import deployed
+from swarmlet.compose.up.swarm import deployed
 from tests.sim.harness.operators.web_operator import OneShotEngine, web_project
 from tests.sim.harness.story import story
 from tests.sim.harness.world.cluster_hosts import EPOCH

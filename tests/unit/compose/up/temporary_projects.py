@@ -4,9 +4,9 @@ import subprocess
 from textwrap import dedent
 
 from swarmlet.compose.limits import read_file
-from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.discovery import Options, discover
-from swarmlet.compose.up.reader import read_application
+from swarmlet.compose.up.loading.discovery import Options, discover
+from swarmlet.compose.up.loading.reader import read_application
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.up.translation import translate
 
 

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.compose.up.git import head_commit, lacks_commit
+from swarmlet.compose.up.checkout.git import head_commit, lacks_commit
 from tests.unit.compose.up.temporary_projects import commit, git, translated, write
 
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n"

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.compose.up.archive import read_archive
-from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.stale_files import stale_file_notices
+from swarmlet.compose.up.checkout.archive import read_archive
+from swarmlet.compose.up.swarm.deployed import Deployed
+from swarmlet.compose.up.sync.stale_files import stale_file_notices
 from swarmlet.runtime.folder_files import path_key
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from swarmlet.compose.up.git import blob_ids, parse_index
+from swarmlet.compose.up.checkout.git import blob_ids, parse_index
 
 
 @pytest.mark.parametrize("default", ["sha1", "sha256"])

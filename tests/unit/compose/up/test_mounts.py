@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.compose.up.deployed import Deployed, find_deployed
+from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack

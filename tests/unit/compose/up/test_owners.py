@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from swarmlet.compose.up.amendment import amended
 from swarmlet.compose.up.changes import short_names
-from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.proposal import as_lists, as_yaml
+from swarmlet.compose.up.ownership.amendment import amended
+from swarmlet.compose.up.ownership.proposal import as_lists, as_yaml
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.project_files import folder_names
 from tests.unit.compose.up.temporary_projects import commit, write

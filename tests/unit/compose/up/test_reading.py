@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from swarmlet.cli.root import cli
-from swarmlet.compose.up.schema import split_words
+from swarmlet.compose.up.loading.schema import split_words
 from swarmlet.compose.yaml_loader import ComposeError
 from tests.docker_client import PROGRAMS
 from tests.unit.compose.up.temporary_projects import an_application, write

@@ -11,15 +11,16 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
-from swarmlet.compose.up import folders, guesses
 from swarmlet.compose.up.changes import FileChanges
-from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.git import Checkout, GitFailed, find_checkout
+from swarmlet.compose.up.checkout import folders
+from swarmlet.compose.up.checkout.git import Checkout, GitFailed, find_checkout
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
+from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import object_name
-from swarmlet.compose.up.nesting import Nesting, shown
-from swarmlet.compose.up.owners import WILDCARD, Owner, Owners
-from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.ownership import guesses
+from swarmlet.compose.up.ownership.nesting import Nesting, shown
+from swarmlet.compose.up.ownership.owners import WILDCARD, Owner, Owners
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.rules.project_files import PLACEHOLDERS
 
 

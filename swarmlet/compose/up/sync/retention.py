@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up.archive import Member
 from swarmlet.compose.up.changes import FileChanges
-from swarmlet.compose.up.folders import CannotSend
-from swarmlet.compose.up.guesses import Guesses
+from swarmlet.compose.up.checkout.archive import Member
+from swarmlet.compose.up.checkout.folders import CannotSend
 from swarmlet.compose.up.kinds import Kind
-from swarmlet.compose.up.owners import WILDCARD, Owner
-from swarmlet.compose.up.sources import Sources
+from swarmlet.compose.up.ownership.guesses import Guesses
+from swarmlet.compose.up.ownership.owners import WILDCARD, Owner
+from swarmlet.compose.up.ownership.sources import Sources
 from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.compose.up import replacement
-from swarmlet.compose.up.archive import Member, read_member
 from swarmlet.compose.up.changes import FileChanges
-from swarmlet.compose.up.deployed import Deployed
-from swarmlet.compose.up.git import GitFailed, find_checkout
-from swarmlet.compose.up.owners import Owner
-from swarmlet.compose.up.sources import Sources
+from swarmlet.compose.up.checkout.archive import Member, read_member
+from swarmlet.compose.up.checkout.git import GitFailed, find_checkout
+from swarmlet.compose.up.ownership.owners import Owner
+from swarmlet.compose.up.ownership.sources import Sources
+from swarmlet.compose.up.swarm.deployed import Deployed
+from swarmlet.compose.up.sync import replacement
 
 
 def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple[Member, FileChanges]:

@@ -17,12 +17,13 @@ import stat
 from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 
-from swarmlet.compose.up import folders, replacement
-from swarmlet.compose.up.archive import Archive, Member, merged, pack, read_archive, read_member
-from swarmlet.compose.up.guesses import Guesses, topmost_untracked
-from swarmlet.compose.up.owners import WILDCARD, Owner
-from swarmlet.compose.up.retention import Retention
-from swarmlet.compose.up.sources import Sources
+from swarmlet.compose.up.checkout import folders
+from swarmlet.compose.up.checkout.archive import Archive, Member, merged, pack, read_archive, read_member
+from swarmlet.compose.up.ownership.guesses import Guesses, topmost_untracked
+from swarmlet.compose.up.ownership.owners import WILDCARD, Owner
+from swarmlet.compose.up.ownership.sources import Sources
+from swarmlet.compose.up.sync import replacement
+from swarmlet.compose.up.sync.retention import Retention
 from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 
 

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up import folders
 from swarmlet.compose.up.changes import FileChanges, pattern_for
+from swarmlet.compose.up.checkout import folders
 from swarmlet.compose.up.kinds import Kind
-from swarmlet.compose.up.owners import WILDCARD, Owner, matches
-from swarmlet.compose.up.sources import Sources
+from swarmlet.compose.up.ownership.owners import WILDCARD, Owner, matches
+from swarmlet.compose.up.ownership.sources import Sources
 
 _SIBLINGS_MAX = 10
 """More entries in one folder are replaced by one for the folder."""

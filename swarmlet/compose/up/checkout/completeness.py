@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.compose.up import git
-from swarmlet.compose.up.dockerignore import ignore_rule
+from swarmlet.compose.up.checkout import git
+from swarmlet.compose.up.checkout.dockerignore import ignore_rule
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import PLACEHOLDERS
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from swarmlet.compose.up import folders
-from swarmlet.compose.up.git import Checkout
+from swarmlet.compose.up.checkout import folders
+from swarmlet.compose.up.checkout.git import Checkout
 
 _DATA_TARGET = re.compile(r"/var/lib/[^/]+|/var/log/.*")
 _DATA_NAMES = frozenset({"data", "uploads", "storage", "log", "logs", "backup", "backups"})

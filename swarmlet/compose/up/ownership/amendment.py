@@ -14,7 +14,7 @@ from typing import Any
 import yaml
 
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up.proposal import as_yaml, scalar
+from swarmlet.compose.up.ownership.proposal import as_yaml, scalar
 from swarmlet.compose.yaml_loader import ComposeError, parse
 from swarmlet.util.textfile import decode, encoding_of
 

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
-from swarmlet.compose.up.folders import Entry
+from swarmlet.compose.up.checkout.folders import Entry
 from swarmlet.compose.up.kinds import Mount
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from swarmlet.compose.up.archive import Member
 from swarmlet.compose.up.changes import FileChanges
+from swarmlet.compose.up.checkout.archive import Member
 
 _JUST_NOW_NS = 600 * 10**9
 

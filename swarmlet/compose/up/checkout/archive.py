@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from swarmlet.compose.up.folders import CannotSend, Entry, check_limits
+from swarmlet.compose.up.checkout.folders import CannotSend, Entry, check_limits
 from swarmlet.rules.project_files import (
     ARCHIVE_ROOT,
     GENERATION_HEADER,

@@ -20,8 +20,8 @@ from swarmlet.compose.project import (
     Source,
     absolute,
 )
-from swarmlet.compose.up.discovery import Origin
-from swarmlet.compose.up.schema import FILE
+from swarmlet.compose.up.loading.discovery import Origin
+from swarmlet.compose.up.loading.schema import FILE
 from swarmlet.compose.yaml_loader import ComposeError, parse
 
 

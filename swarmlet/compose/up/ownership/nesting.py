@@ -13,10 +13,10 @@ from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple, Protocol
 
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up.deployed import Deployed
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
+from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
-from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.rules.notices import Notice
 from swarmlet.rules.project_files import INNER_LABEL
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
-from swarmlet.compose.up.archive import merged, read_archive
-from swarmlet.compose.up.layout import Layout
+from swarmlet.compose.up.checkout.archive import merged, read_archive
+from swarmlet.compose.up.swarm.layout import Layout
 from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names
 
 SOURCE_LABEL = "io.swarmlet.compose.source"

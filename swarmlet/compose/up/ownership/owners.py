@@ -16,7 +16,7 @@ from typing import Any
 from swarmlet.compose.project import absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.kinds import Kind
-from swarmlet.compose.up.reader import Application
+from swarmlet.compose.up.loading.reader import Application
 
 WILDCARD = "*"
 

@@ -22,7 +22,7 @@ STALE: Final = CallOptions(may_be_stale=True)
 log = structlog.get_logger(__name__)
 
 
-async def standing_of(node: Node, before: Row) -> Row:
+async def read_quorum_status(node: Node, before: Row) -> Row:
     """Returns the present state. It keeps the time at which the leader was lost from the one `before`."""
     info = node.info()
     since = round(time.time() - info.majority_lost_seconds, 1)

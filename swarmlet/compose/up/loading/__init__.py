@@ -1,0 +1,1 @@
+"""Finds and merges a project's Compose files, and checks their keys."""

@@ -1,0 +1,1 @@
+"""Decides which mounted files a deployment sends, keeps and removes."""
