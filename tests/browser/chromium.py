@@ -98,6 +98,9 @@ class Page:
             case "Runtime.exceptionThrown":
                 details = params["exceptionDetails"]
                 self.errors.append(details.get("exception", {}).get("description") or details["text"])
+            case "Runtime.consoleAPICalled" if "task queue exceeded allotted deadline" in str(params["args"]):
+                # xterm.js warns when its idle callbacks run late, as they do on a busy machine.
+                pass
             case "Runtime.consoleAPICalled" if params["type"] in ("error", "warning", "assert"):
                 self.errors.append(
                     " ".join(str(a.get("description", a.get("value"))) for a in params["args"])

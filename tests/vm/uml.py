@@ -11,14 +11,17 @@ import os
 import shutil
 import signal
 import subprocess
+import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 KERNEL = Path("/usr/bin/linux.uml")
 MODULES = Path("/usr/lib/uml/modules")
 _SHARED_MEMORY = Path("/dev/shm")
 _END_TIMEOUT_SECONDS = 10.0
+_PROBE_TIMEOUT_SECONDS = 60.0
 _NAME = "kernel"
 
 
@@ -30,7 +33,24 @@ def why_not() -> str | None:
         return "the package user-mode-linux is not installed"
     if shutil.which("insmod") is None:
         return "the package kmod is not installed"
-    return None
+    return _boot_failure()
+
+
+@cache
+def _boot_failure() -> str | None:
+    """Says why the kernel cannot run a program here, as on some processors; None if it can."""
+    with tempfile.TemporaryDirectory() as directory:
+        out = Path(directory)
+        process = boot(out, "rootfstype=hostfs", "ro", "init=/bin/true", memory_mib=64)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(_PROBE_TIMEOUT_SECONDS)
+        power_off(process)
+        lines = (out / "kernel.log").read_text(errors="replace").splitlines()
+    # The kernel panics even if its first program succeeds, but then with this status.
+    if any("exitcode=0x00000000" in line for line in lines):
+        return None
+    cause = next((line for line in lines if "ptrace set" in line or "Kernel panic" in line), "it hangs")
+    return f"user-mode Linux does not boot on this machine ({cause.strip()}); -m qemu does not need it"
 
 
 def boot(out: Path, *words: str, memory_mib: int, inside: Sequence[str] = ()) -> subprocess.Popen[bytes]:
