@@ -2,8 +2,7 @@
 
 python -m benchmarks.readiness
 
-One host with an engine. The daemon's CPU time varies by more than watching costs, so this process runs a
-second set of the agent's watchers on the same containers, and measures its own.
+One host with an engine. The cost is the daemon's CPU time with the port check, less that without it.
 """
 
 from __future__ import annotations
@@ -11,22 +10,17 @@ from __future__ import annotations
 import argparse
 import asyncio
 import tempfile
-import time
-from contextlib import AsyncExitStack
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
+
+import psutil
 
 from benchmarks.harness import Board, Report, change, create, remove, run, service_spec
 from benchmarks.overlay_lab import IMAGE, overlay_lab
-from swarmlet.agent.ports.watcher import PortWatcher
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_ready, ready_since
 from swarmlet.lab.client import NodeClient
 from swarmlet.lab.cluster import Lab
-from swarmlet.runtime.base import TaskController
 
 SERVE = "exec busybox httpd -f -p 80 -h /etc"
 STARTS = 10
@@ -61,21 +55,17 @@ async def measure_cost(lab: Lab, board: Board, options: argparse.Namespace, repo
     spec = service_spec("idle", (IMAGE, "sh", "-c", SERVE), replicas=options.tasks, ports=[(8001, 80)])
     service_id = await create(lab, spec)
     await board.until(partial(are_watched, board, service_id, options.tasks), timeout=600)
-    (daemon,) = lab.daemon_pids(lab.layout.nodes[0].name)
-    async with AsyncExitStack() as watchers:
-        for task in board.running(service_id):
-            namespace = f"/proc/{daemon}/root/proc/{task.status.container_status.pid}/ns/net"
-            controller = cast(TaskController, SimpleNamespace(network_namespace=partial(Path, namespace)))
-            task.status.ClearField("observed_ports")
-            watcher = PortWatcher(task, partial(datetime.now, UTC), lambda: None)
-            await watchers.enter_async_context(watcher.watching(controller))
-            assert list(watcher.report.observed_ports.listening) == [80]
-        await asyncio.sleep(SETTLE_SECONDS)
-        index, before = await raft_index(lab), time.process_time()
-        await asyncio.sleep(options.seconds)
-        percent = 100 * (time.process_time() - before) / options.seconds
+    await asyncio.sleep(SETTLE_SECONDS)
+    index = await raft_index(lab)
+    watching = await cpu_percent(lab, options.seconds)
     report.figure("Raft writes while idle", await raft_index(lab) - index, at_most=0)
-    report.figure(f"watching {options.tasks} idle tasks", percent, unit="% of a core", at_most=1)
+    await change(lab, service_id, lambda spec: spec.MergeFrom(pb.ServiceSpec(no_port_check=True)))
+    await board.until(
+        lambda: not any(task.status.observed_ports.listening for task in board.running(service_id))
+    )
+    baseline = await cpu_percent(lab, options.seconds)
+    report.figure("the whole daemon, with the port check", watching, unit="% of a core")
+    report.figure(f"watching {options.tasks} idle tasks", watching - baseline, unit="% of a core", at_most=1)
 
 
 def scale(replicas: int, spec: pb.ServiceSpec) -> None:
@@ -94,6 +84,14 @@ def delay_seconds(task: pb.Task, directory: str) -> float:
 async def raft_index(lab: Lab) -> int:
     async with NodeClient(lab.layout.nodes[0].socket) as client:
         return (await client.control.ReadIndex(pb.ReadIndexRequest())).index
+
+
+async def cpu_percent(lab: Lab, seconds: float) -> float:
+    (pid,) = lab.daemon_pids(lab.layout.nodes[0].name)
+    daemon = psutil.Process(pid)
+    before = sum(daemon.cpu_times()[:2])
+    await asyncio.sleep(seconds)
+    return 100 * (sum(daemon.cpu_times()[:2]) - before) / seconds
 
 
 def main() -> int:

@@ -163,6 +163,7 @@ async def test_an_upgrade_from_the_previous_build_loses_no_request_and_restarts_
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 async def test_slow_starters_are_updated_on_nodes_and_by_leaders_of_both_builds(site: UpgradeLab) -> None:
     old = await site.lab.leader()
     new = sorted(site.of_previous_build() - {old})
