@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import awaits_ports, in_state_since, is_desired_up, is_occupying
-from swarmlet.rules import readiness
 from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.slot_tasks import Key, is_awaited, slot_of
 
@@ -66,6 +65,9 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
         return Wait(f"has no node yet: {status.err}", stalled_at=task.created_at.seconds + NO_NODE_SECONDS)
     host, stalled_at = hostname(task.node_id), status.timestamp.seconds + STALL_SECONDS
     if awaits_ports(task):
+        # Slow to import for commands that only list tasks.
+        from swarmlet.rules import readiness
+
         stalled_at = in_state_since(task).seconds + readiness.stall_seconds(task)
         return Wait(NOT_READY + status.not_ready.reason, host, stalled_at=stalled_at)
     if status.wait_reason:

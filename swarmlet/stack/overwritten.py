@@ -77,8 +77,8 @@ def _warnings(
         authors = sorted({origins[each].author.name or "somebody" for each in undone})
         yield (
             f"service {name}: this deployment undoes what {', '.join(authors)} changed outside the files: "
-            f'{_listed(undone)}. To keep it, write it into the file: "swarmlet service inspect {name}" '
-            "shows the values, after the deployment as PreviousSpec"
+            f"{_listed(undone)}. To keep it, write it into the file: "
+            f'"swarmlet service history --revision {revisions[-1].number} {name}" shows the values'
         )
 
 

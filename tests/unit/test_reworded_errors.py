@@ -64,7 +64,7 @@ def test_advice_names_the_awaited_volume_and_its_inactive_node(variant, user, is
         cluster.run(120)
 
         (task,) = map(variant, cluster.wanted("db"))
-        advice = deploy._advice(Mock(find=lambda *_: [task]), task.service_id, Mock(services={}))
+        advice = deploy._advice(Mock(find=lambda *_: [task]), task.service_id)
         assert "`swarmlet volume release data`" in list(advice)[-1]
         health = health_of({"iteration": None, "version": 0, "replicas": 1}, [SlotTasks([task])], 0)
         assert health.inactive_nodes == (set() if is_down else {home})

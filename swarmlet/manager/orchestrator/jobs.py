@@ -1,7 +1,7 @@
 """Jobs: tasks that run to their end, in runs.
 
 A run begins with the service, with an update, or by the service's schedule
-(`schedule`). It has as many slots as completions are asked for or, in a global job, one
+(`cron`). It has as many slots as completions are asked for or, in a global job, one
 on every node that is fit. A slot is done for good once a task of the run has completed
 in it; a task that fails is followed by another as the restart policy says.
 """

@@ -34,7 +34,7 @@ SETTINGS = [
     "--container-label a=b --label c=d --env E=f --group staff --host db:10.0.0.5 --hostname web",
     "--device /dev/null:/dev/other:r",
     "--dns 10.0.0.2 --dns-option ndots:1 --dns-search example.com",
-    "--endpoint-mode dnsrr",
+    "--endpoint-mode dnsrr --no-port-check",
     "--entrypoint 'sh -c' --user nobody --workdir /srv --init --read-only --tty --isolation default",
     "--follow-image 5m --generic-resource ssd=1 --oom-score-adj -5 --sysctl net.core.somaxconn=9",
     "--gpus all",

@@ -122,6 +122,8 @@ def test_an_automatic_rollback_names_image_and_reason_and_a_manual_one_is_no_pro
     ]
 
     service.previous_spec.name = "web"
+    assert len(problems_of(service)) == 1
+    status.failure = ""
     assert problems_of(service) == []
 
 

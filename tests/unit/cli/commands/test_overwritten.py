@@ -66,9 +66,8 @@ def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cl
     assert undone(preview) == undone(output) == keys
     assert output.index(UNDOES) < output.index("Updating service")
     assert "hush" not in preview + output
-    assert (
-        "PASSWORD=hush" in cluster.run("service", "inspect", "shop_web").output.partition("PreviousSpec")[2]
-    )
+    advice = output.partition('file: "swarmlet ')[2].partition('"')[0]
+    assert "PASSWORD=hush" in cluster.run(*advice.split()).output
     assert UNDOES not in deploy("user: you")
 
 
@@ -91,11 +90,11 @@ def test_settings_that_the_file_has_taken_over_or_made_itself_are_not_named(depl
 def test_a_rollback_brings_back_the_origin_of_a_setting(deploy, update):
     update("--env-add=FIX=1")
     deploy(f"{PORTS}, user: me")
-    update(command="rollback")
+    update("--to=2", command="rollback")
     assert undone(deploy(f"{PORTS}, user: me")) == "environment.FIX"
 
     deploy(f"{PORTS}, user: you")
-    update(command="rollback")
+    update("--to=5", command="rollback")
     assert "this deployment" not in deploy(PORTS)
 
 
