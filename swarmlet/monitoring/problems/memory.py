@@ -90,7 +90,9 @@ class OomProblems:
         for service_id, tasks in by_service.items():
             found = _kills_problem(services[service_id], tasks, names, now)
             if (worse := problems.get(service_id)) is not None:
-                found = replace(worse, reason=f"{worse.reason}\n{found.reason}".strip(), blames=found.blames)
+                is_cause = any(map(is_oom_error, worse.reason.splitlines()))
+                added = found.reason if is_cause else f"Also in the last day: {found.reason}"
+                found = replace(worse, reason=f"{worse.reason}\n{added}".strip(), blames=found.blames)
             merged[service_id] = found
         return merged.values()
 

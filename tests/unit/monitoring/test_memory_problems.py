@@ -53,7 +53,7 @@ def test_a_service_that_does_not_run_keeps_its_one_problem():
     (found,) = listed(shop, killed, pending(shop))
 
     assert found.title == "shop does not run"
-    assert "The kernel of n1 has killed a task" in found.reason
+    assert "Also in the last day: The kernel of n1 has killed a task" in found.reason
 
 
 @pytest.mark.parametrize(("limit", "minutes", "effects"), [(0, 1, EFFECTS), (0, 20, []), (64 << 20, 1, [])])
