@@ -19,10 +19,11 @@ import time
 from collections import Counter
 
 IMAGE = "leak.invalid/busybox:1"
+_SOCKET = "/run/swarmlet/docker.sock"
 _LEAK = """while sleep 1; do echo; done | awk '
 BEGIN { mib = "x"; for (i = 0; i < 20; i++) mib = mib mib; while (n < START) kept[n++] = mib n }
 { kept[n++] = mib n; kept[n++] = mib n; print n; fflush() }'"""
-_LOOK_UP = "while sleep 1; do timeout 3 nslookup -type=a asker. >/dev/null && echo found || echo missed; done"
+_LOOK_UP = "while sleep 3; do timeout 3 nslookup -type=a asker. >/dev/null && echo found || echo missed; done"
 _PROBE = """
 import ctypes, socket, sys, time
 ctypes.CDLL(None).mlockall(7)  # The probe must not wait for its own pages.
@@ -31,7 +32,7 @@ def kills():
 before, slowest, began = kills(), 0, time.monotonic()
 while kills() < before + int(sys.argv[1]) and (sent := time.monotonic()) < began + 900:
     with socket.socket(socket.AF_UNIX) as daemon:
-        daemon.connect("/run/swarmlet/swarmlet-docker.sock")
+        daemon.connect(sys.argv[2])
         daemon.sendall(b"GET /_ping HTTP/1.0\\r\\n\\r\\n")
         daemon.recv(1000)
     slowest = max(slowest, time.monotonic() - sent)
@@ -50,11 +51,15 @@ def main() -> None:
         _load_image()
         _swarmlet("network", "create", "--driver", "overlay", "inner")
         _create("asker", _LOOK_UP, "--network", "inner", "--mode", "global")
+    # The daemon loads Docker's API at the first request.
+    _swarmlet("lab", "exec", options.node, "--", "curl", "-s", "--unix-socket", _SOCKET, "localhost/_ping")
     began = str(int(time.time()))
     leak = _LEAK.replace("START", options.start_mib)
     _create("leaker", leak, "--detach", "--constraint", f"node.hostname=={options.node}")
     try:
-        sys.stdout.write(_swarmlet("lab", "exec", options.node, "--", "python3", "-c", _PROBE, options.kills))
+        sys.stdout.write(
+            _swarmlet("lab", "exec", options.node, "--", "python3", "-c", _PROBE, options.kills, _SOCKET)
+        )
         sys.stdout.write(_effects(options.node, began))
     finally:
         _swarmlet("service", "rm", "leaker")
