@@ -32,10 +32,14 @@ def is_rolling_back(service: pb.Service) -> bool:
 def still_paused_warning(service: pb.Service) -> str:
     """Tells a user whose change is no release that the service's update or rollback stays paused."""
     name = service.spec.name
-    kind = "rollback" if service.update_status.state in ROLLED_BACK else "update"
+    if service.update_status.state in ROLLED_BACK:
+        kind, undo = "rollback", ""
+    else:
+        can_roll_back = service.HasField("previous_spec") and not cannot_roll_back(service.update_status)
+        kind, undo = "update", f'; "swarmlet service rollback {name}" undoes it' if can_roll_back else ""
     return (
-        f"the {kind} of service {name} stays paused, so this change replaces no running task. "
-        f'"swarmlet service update {name}" resumes it'
+        f"the {kind} of service {name} has failed and stays paused, so this change replaces no running task. "
+        f'Once the cause is fixed, "swarmlet service update {name}" resumes it{undo}'
     )
 
 

@@ -6,11 +6,12 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_running, is_server
+from swarmlet.api.taskstate import is_desired_up, is_running, is_server
 from swarmlet.manager.preview.change import is_stopped
 from swarmlet.placement.overlap import why_never_overlaps
 from swarmlet.rules.revision import Revision
 from swarmlet.rules.routes.spec import route_name
+from swarmlet.rules.slot_tasks import slot_of
 from swarmlet.rules.spec_changes import Change, classify, update_config_of
 from swarmlet.rules.writers import allows_writers, writable_paths
 from swarmlet.store.tables import Tables, volumes_of
@@ -60,9 +61,12 @@ def _replaced_servers(view: Tables, spec: pb.ServiceSpec) -> list[pb.Task]:
         return []
     if classify(service.spec, spec) in (Change.SCALING, Change.METADATA):
         return []
-    servers = [
-        task for task in view.tasks.find("service", service.id) if is_running(task) and is_server(task)
-    ]
+    tasks = view.tasks.find("service", service.id)
+    servers = [task for task in tasks if is_running(task) and is_server(task)]
+    placed = {slot_of(task) for task in tasks if is_desired_up(task) and task.node_id}
+    if placed - set(map(slot_of, servers)):
+        # The update begins with the replicas that do not run, and waits for them.
+        return []
     revision = Revision(pb.Service(spec=spec), view.nodes.get)
     return servers if all(map(revision.is_outdated, servers)) else []
 

@@ -13,8 +13,10 @@ from tests.unit.control.test_route_status import routed, task_of
 START_FIRST = pb.UpdateConfig(parallelism=1, order=pb.UPDATE_ORDER_START_FIRST)
 
 
-def warnings_of(service, *, image="image:2"):
+def warnings_of(service, *, image="image:2", starting=0):
     tasks = [task_of(service, slot + 1) for slot in range(service.spec.mode.replicated.replicas)]
+    for task in tasks[:starting]:
+        task.status.state, task.node_id = pb.TASK_STATE_STARTING, "only"
     cluster, spec = a_cluster(), deepcopy(service.spec)
     cluster.feature_level = FEATURE_LEVEL
     spec.task_template.container_spec.image = image or spec.task_template.container_spec.image
@@ -52,6 +54,7 @@ def test_start_first_is_no_cure_for_a_task_with_a_pinned_volume():
 
 def test_an_update_that_interrupts_no_route_does_not_warn():
     assert not warnings_of(routed(replicas=2))
+    assert not warnings_of(routed(replicas=3), starting=2)
     assert not warnings_of(routed(replicas=1, update_config=START_FIRST))
     assert not warnings_of(routed(replicas=1), image="")
     assert not warnings_of(routed(replicas=3, update_config=pb.UpdateConfig(), canary={"tasks": 1}))
