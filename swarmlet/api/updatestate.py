@@ -38,7 +38,7 @@ def still_paused_warning(service: pb.Service) -> str:
         can_roll_back = service.HasField("previous_spec") and not cannot_roll_back(service.update_status)
         kind, undo = "update", f'; "swarmlet service rollback {name}" undoes it' if can_roll_back else ""
     return (
-        f"the {kind} of service {name} has failed and stays paused, so this change replaces no running task. "
+        f"the {kind} of service {name} has failed and stays paused, so this change updates no running task. "
         f'Once the cause is fixed, "swarmlet service update {name}" resumes it{undo}'
     )
 

@@ -231,7 +231,8 @@ class Convergence:
             )
         if was_rolled_back and status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
             raise NotConverged(
-                f"{self._cause}{ending(status)}The update was rolled back: service {self.name} is as before"
+                f"{self._cause}{ending(status)}The update was rolled back: "
+                f"service {self.name} runs its last good revision"
             )
         if self._cause and status.state not in ROLLED_BACK:
             raise NotConverged(f"{self._cause}. Service {self.name} was changed again during its rollback")

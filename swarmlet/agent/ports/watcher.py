@@ -169,7 +169,9 @@ class PortWatcher:
 
         report = pb.TaskStatus()
         if closed:
-            report.closed_ports.CopyFrom(pb.ClosedPorts(ports=sorted(closed), listening=discovery.addresses))
+            # A port may have opened between its check and the scan.
+            elsewhere = [address for address in discovery.addresses if address not in map(str, closed)]
+            report.closed_ports.CopyFrom(pb.ClosedPorts(ports=sorted(closed), listening=elsewhere))
         if has_table and not expected.is_disabled:
             report.observed_ports.SetInParent()
             report.observed_ports.listening.extend(sorted(discovery.listening))

@@ -257,7 +257,8 @@ class Services(ControlBase):
     ) -> pb.Service:
         """Returns the service rolled back to `spec`, or else to its previous spec."""
         if spec is None and not current.HasField("previous_spec"):
-            raise FailedPrecondition(f"service {current.id} does not have a previous spec")
+            cause = ": its last update was already rolled back" if current.update_status.failure else ""
+            raise FailedPrecondition(f"service {current.id} does not have a previous spec{cause}")
         previous = spec or with_present_safeguards(current.previous_spec, current.spec)
         if refusal := rollback_refusal(current.spec, previous, view.nodes):
             raise FailedPrecondition(refusal)

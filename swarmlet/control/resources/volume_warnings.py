@@ -61,10 +61,12 @@ def _unpinned_warning(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec
     if not names or is_decided or not _changes_nodes(spec) or not _may_use_different_nodes(view, [placement]):
         return ""
     single = "" if placement.HasField("single_writer") else ". For a database, also use --single-writer"
+    is_split = spec.mode.replicated.replicas > 1 and any(".Task." not in name for name in names)
+    split = ". Otherwise, replicas on different nodes never see each other's files" if is_split else ""
     return (
         f"service {spec.name} writes to the local {describe_volumes(names)}: a task that starts on another "
         "node gets an empty one. To keep tasks with their data, use --pin-volumes (pin_volumes: true below "
-        f'x-swarmlet), or "swarmlet swarm update --pin-volumes" for all services{single}'
+        f'x-swarmlet), or "swarmlet swarm update --pin-volumes" for all services{split}{single}'
     )
 
 

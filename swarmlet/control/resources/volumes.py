@@ -152,6 +152,9 @@ def _claim_warnings(view: Tables, key: VolumeKey, node: pb.Node, elsewhere: Sequ
         for name in sorted({task.service_name for task in elsewhere})
     ]
     former = claim_of(view, key)
+    if former is None and elsewhere:
+        hostnames = ", ".join(sorted({view.hostname(task.node_id) for task in elsewhere}))
+        warnings.append(f"what they have written stays on {hostnames}, and is not merged into this copy")
     if former is None or not former.has_data or former.spec.node_id == node.id or is_path(key.name):
         return warnings
     hostname = former.spec.hostname

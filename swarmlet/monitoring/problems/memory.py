@@ -84,7 +84,7 @@ class OomProblems:
         by_service: defaultdict[str, list[_Kills]] = defaultdict(list)
         for kills in sorted(self._kills.values(), reverse=True):
             service = services.get(kills.service_id)
-            if service is not None and kills.last_at > max(now - KILL_SECONDS, service["update"]["started"]):
+            if service is not None and kills.last_at > max(now - KILL_SECONDS, _replaced_at(service)):
                 by_service[kills.service_id].append(kills)
         merged = dict(problems)
         for service_id, tasks in by_service.items():
@@ -95,6 +95,12 @@ class OomProblems:
                 found = replace(worse, reason=f"{worse.reason}\n{added}".strip(), blames=found.blames)
             merged[service_id] = found
         return merged.values()
+
+
+def _replaced_at(service: Row) -> float:
+    """Returns the time until which kills belong to an earlier revision: for a rollback, that is its end."""
+    update = service["update"]
+    return float(update["completed" if update["state"] == "rollback_completed" else "started"])
 
 
 def _kills_problem(service: Row, tasks: list[_Kills], names: Mapping[str, str], now: float) -> Problem:

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator import context, rollout, stand_ins
-from swarmlet.manager.scheduler import predecessors
+from swarmlet.manager.scheduler import predecessors, scheduler
 from swarmlet.placement.filters import FILTERS, Pipeline
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.world.clock import run_virtually
@@ -57,6 +57,7 @@ async def cut_off(stage, service_id):
 def test_a_missing_filter_is_found(monkeypatch, reason, settings, found):
     others = [each for each in FILTERS if each.reason != reason]
     monkeypatch.setattr(Pipeline.__init__, "__defaults__", (others,))
+    monkeypatch.setattr(scheduler, "FILTERS", others)
 
     assert found in violations(a_spec("web", 4, **settings))
 
@@ -71,7 +72,7 @@ def test_a_missing_filter_is_found(monkeypatch, reason, settings, found):
     ],
 )
 def test_an_update_with_other_settings_is_found(monkeypatch, start_first, used, found):
-    monkeypatch.setattr(context, "_update_config", lambda _: pb.UpdateConfig(**used))
+    monkeypatch.setattr(context, "update_config_of", lambda *_: pb.UpdateConfig(**used))
 
     assert found in violations(a_spec("web", 3, start_first=start_first), update)
 

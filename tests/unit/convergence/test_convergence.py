@@ -375,7 +375,7 @@ def test_an_update_that_was_rolled_back_has_failed() -> None:
 
     assert "overall progress: rolling back update: 2 out of 2 tasks\n" in watched.text
     assert str(raised.value) == (
-        "web.1: task: non-zero exit (1). The update was rolled back: service web is as before"
+        "web.1: task: non-zero exit (1). The update was rolled back: service web runs its last good revision"
     )
 
 

@@ -57,7 +57,7 @@ def rollbacks_that_keep_the_new_config() -> object:
 
 
 def one_off_tasks_that_may_be_second_writers() -> object:
-    return mock.patch.object(runs, "rerun_refusal", lambda *_: "")
+    return mock.patch.object(runs, "rerun_refusal", lambda *_, **__: "")
 
 
 @contextmanager

@@ -219,7 +219,7 @@ class StackOperator(Operator):
         for key, release in () if result.status else releases.items():
             self.checker.check_serves(key, release, "status 0", is_calm=self._is_calm())
         for key, release in self._before.served.items():
-            if f"service {STACK}_{key} is as before" in result.stderr and key in releases:
+            if f"service {STACK}_{key} runs its last good revision" in result.stderr and key in releases:
                 self.checker.check_serves(key, release, "the rollback", is_calm=self._is_calm())
 
     # ---- looking

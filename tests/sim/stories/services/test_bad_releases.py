@@ -71,7 +71,7 @@ async def test_while_paused_new_tasks_get_the_good_revision_with_the_present_pla
     await operator.run(f"{UPDATE} --constraint-add node.hostname!={crashing.node_id} web")
 
     scaled = await operator.run("service scale web=5")
-    assert scaled.status == 0 and "stays paused" in scaled.stderr and len(good_tasks(operator)) == 4
+    assert scaled.status == 0 and "service rollback web" in scaled.stderr and len(good_tasks(operator)) == 4
 
     operator.crash_member(operator.running().index(crashing))
     await asyncio.sleep(10)
@@ -124,6 +124,7 @@ async def test_two_bad_releases_in_a_row_are_rolled_back_to_the_last_good_one(op
     result = await operator.run(f"{WAITING_UPDATE} {operator.case['second']} web")
 
     assert result.status == 1 and operator.images() == {"ok:1": 3}
+    assert "was already rolled back" in (await operator.run("service rollback web")).stderr
 
 
 @story(on_workers, {"untried": "ok:2", "good": "ok:2"}, {"untried": "early:2", "good": "ok:1"})
