@@ -43,6 +43,15 @@ def test_a_single_kill_is_listed_for_a_day_or_until_an_update():
     assert not listed(shop, *tasks)
 
 
+def test_the_kills_of_a_release_that_was_rolled_back_are_not_listed():
+    shop, *tasks = restarted()
+    shop.previous_spec.name = "shop"
+    shop.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
+    shop.update_status.completed_at.FromDatetime(NOW + timedelta(seconds=5))
+
+    assert not listed(shop, *tasks)
+
+
 def test_the_output_of_a_health_check_is_no_kill():
     assert not listed(*restarted(f"task: unhealthy: {KILLED}"))
 

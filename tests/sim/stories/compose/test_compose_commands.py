@@ -11,6 +11,7 @@ from unittest import mock
 
 import yaml
 
+from swarmlet.api import pb
 from swarmlet.cli.wait import published_ports
 from swarmlet.compose.up.swarm import deployed
 from tests.sim.harness.operators.web_operator import OneShotEngine, web_project
@@ -461,7 +462,7 @@ async def test_up_awaits_a_slow_start_and_tells_it_from_one_that_never_ends(shop
 
         def probe(*_):
             is_listening = loop.time() >= ready_at
-            return [], {} if is_listening else {"nothing listens": "unserved-port"}
+            return [], {} if is_listening else {"nothing listens": pb.NetworkFinding(kind="unserved-port")}
 
         shop.services["api"] = {"ports": ["8000:80"], "restart": "always"}
         with mock.patch.object(published_ports, "_send_request", probe):
