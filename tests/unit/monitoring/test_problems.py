@@ -319,14 +319,14 @@ def test_a_node_that_is_down_is_critical_and_one_just_not_heard_of_is_waited_for
     assert down is not None and (down.severity, down.facts) == (CRITICAL, {"tasks": 3})
 
 
-def read_quorum_status(count, lost):
+def standing_of(count, lost):
     managers = [{"id": str(number), "reachable": number >= lost} for number in range(count)]
     return {**NO_STANDING, "leader": "2", "managers": managers}
 
 
 @pytest.mark.parametrize(("count", "lost"), [(3, 1), (4, 1), (5, 2)])
 def test_lost_managers_that_leave_no_margin_are_one_problem_with_the_way_out(count, lost):
-    (found,) = manager_problems(read_quorum_status(count, lost), {"0": "node1"})
+    (found,) = manager_problems(standing_of(count, lost), {"0": "node1"})
 
     assert found.title == "The swarm cannot lose another manager"
     assert found.reason.startswith(f"{lost} of {count} managers") and "node1" in found.reason
@@ -334,10 +334,10 @@ def test_lost_managers_that_leave_no_margin_are_one_problem_with_the_way_out(cou
 
 
 def test_a_lost_manager_that_leaves_a_margin_is_named_once():
-    (found,) = manager_problems(read_quorum_status(5, 1), {})
+    (found,) = manager_problems(standing_of(5, 1), {})
 
     assert found.reason == "1 more can be lost before nothing can be changed."
-    assert not list(manager_problems(read_quorum_status(3, 0), {}))
+    assert not list(manager_problems(standing_of(3, 0), {}))
 
 
 def test_without_a_majority_the_way_out_comes_first() -> None:
