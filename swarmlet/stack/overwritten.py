@@ -17,6 +17,7 @@ from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
 from swarmlet.compose.export import describe_service
 from swarmlet.control.revision_changes import readable_spec, scale_like
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.updates import is_verified
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER
@@ -45,19 +46,19 @@ async def overwritten_settings(cluster: Cluster, plan: DeploymentPlan, state: St
         revisions = await cluster("list_revisions", reference=change.current.id)
         known = [revisions.base] * revisions.HasField("base") + [*revisions.revisions]
         planned = pb.ServiceRevision(spec=change.requested, network_names=networks)
-        warnings += _warnings(plan.stack.name, change.current.spec, known, planned)
+        warnings += _warnings(plan.stack.name, change.current, known, planned)
     return warnings
 
 
 def _warnings(
-    stack: str, current: pb.ServiceSpec, revisions: Sequence[pb.ServiceRevision], planned: pb.ServiceRevision
+    stack: str, current: pb.Service, revisions: Sequence[pb.ServiceRevision], planned: pb.ServiceRevision
 ) -> Iterator[str]:
     name, settings_of = planned.spec.name, partial(_settings, stack, planned.spec.mode)
     present, new = settings_of(revisions[-1]), settings_of(planned)
     changed = _differing(present, new)
     deployed, edits = _since_deployment(revisions)
     # Scaling makes no revision, so it is not known who has scaled. The plan warns of fewer replicas.
-    now, after = current.mode.replicated, planned.spec.mode.replicated.replicas
+    now, after = current.spec.mode.replicated, planned.spec.mode.replicated.replicas
     is_former = deployed is not None and deployed.spec.mode.replicated.replicas == after
     if is_former and max(now.replicas, now.stopped_replicas) < after:
         yield f"service {name} is scaled back from {now.replicas} to {after}, as in the file"
@@ -77,9 +78,20 @@ def _warnings(
         authors = sorted({origins[each].author.name or "somebody" for each in undone})
         yield (
             f"service {name}: this deployment undoes what {', '.join(authors)} changed outside the files: "
-            f"{_listed(undone)}. To keep it, write it into the file: "
-            f'"swarmlet service history --revision {revisions[-1].number} {name}" shows the values'
+            f"{_listed(undone)}. To keep it, write it into the file: {_values_advice(current, revisions[-1])}"
         )
+
+
+def _values_advice(service: pb.Service, revision: pb.ServiceRevision) -> str:
+    """Says how to see the settings of the service's current revision, before and after a deployment."""
+    name = service.spec.name
+    advice = f'"swarmlet service inspect {name}" shows the values'
+    if is_verified(service):
+        return f"{advice}, after the deployment as PreviousSpec"
+    return (
+        f"{advice} until the deployment. Their update has not completed; "
+        f'"swarmlet service rollback --to {revision.number} {name}" brings them back'
+    )
 
 
 def _since_deployment(

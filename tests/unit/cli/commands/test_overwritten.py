@@ -1,5 +1,6 @@
 """A deployment names the settings that flags have made and that it undoes."""
 
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,13 @@ def update(cluster):
     return run
 
 
+def complete_update(cluster):
+    service = deepcopy(cluster.service("shop_web"))
+    service.update_status.state = pb.UPDATE_STATE_COMPLETED
+    service.ClearField("last_good")
+    cluster.change(lambda transaction: transaction.update(service))
+
+
 def undone(output):
     return output.partition(UNDOES)[2].partition(". To keep it")[0]
 
@@ -59,6 +67,7 @@ def undone(output):
 def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cluster, deploy, update):
     update("--publish-add=published=8081,target=80,source=preserve", "--publish-add=79:80")
     update("--env-add=PASSWORD=hush", "--update-delay=1s")
+    complete_update(cluster)
     keys = "deploy.update_config.delay, environment.PASSWORD, ports[79], ports[8081].x-swarmlet.source"
 
     preview, output = deploy(f"{PORTS}, user: me", "--dry-run"), deploy(f"{PORTS}, user: me")
@@ -69,6 +78,17 @@ def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cl
     advice = output.partition('file: "swarmlet ')[2].partition('"')[0]
     assert "PASSWORD=hush" in cluster.run(*advice.split()).output
     assert UNDOES not in deploy("user: you")
+
+
+def test_the_advice_restores_undone_settings_of_an_unfinished_update(cluster, deploy, update):
+    update("--env-add=PASSWORD=hush")
+
+    output = deploy(f"{PORTS}, user: me")
+
+    assert "PreviousSpec" not in output
+    advice = output.partition('has not completed; "swarmlet ')[2].partition('"')[0]
+    assert cluster.run(*advice.split(), "--detach").exit_code == 0
+    assert "PASSWORD=hush" in cluster.service("shop_web").spec.task_template.container_spec.env
 
 
 def test_settings_that_the_file_has_taken_over_or_made_itself_are_not_named(deploy, update):
