@@ -16,10 +16,13 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
+from datetime import datetime
+from itertools import pairwise
 
 IMAGE = "leak.invalid/busybox:1"
 _SOCKET = "/run/swarmlet/docker.sock"
+_STALL_SECONDS = 3
 _LEAK = """while sleep 1; do echo; done | awk '
 BEGIN { mib = "x"; for (i = 0; i < 20; i++) mib = mib mib; while (n < START) kept[n++] = mib n }
 { kept[n++] = mib n; kept[n++] = mib n; print n; fflush() }'"""
@@ -27,25 +30,39 @@ _LOOK_UP = "while sleep 3; do timeout 3 nslookup -type=a asker. >/dev/null && ec
 _PROBE = """
 import ctypes, socket, sys, time
 ctypes.CDLL(None).mlockall(7)  # The probe must not wait for its own pages.
+def read(path, name):
+    return next(int(line.split()[1]) for line in open(path) if line.startswith(name))
 def kills():
-    return int(dict(line.split() for line in open("/proc/vmstat"))["oom_kill"])
-before, slowest, began = kills(), 0, time.monotonic()
-while kills() < before + int(sys.argv[1]) and (sent := time.monotonic()) < began + 900:
+    return read("/proc/vmstat", "oom_kill")
+def is_short():
+    return read("/proc/meminfo", "MemAvailable") < 128 << 10
+def waited():
+    return int(open("/sys/fs/cgroup/system.slice/swarmlet.service/memory.pressure").readline().split("=")[-1])
+waited_before = waited()
+before, slowest, began = kills(), {True: 0, False: 0}, time.monotonic()
+while kills() < before + int(sys.argv[1]) and time.monotonic() < began + int(sys.argv[3]):
+    was_short, sent = is_short(), time.monotonic()
     with socket.socket(socket.AF_UNIX) as daemon:
         daemon.connect(sys.argv[2])
         daemon.sendall(b"GET /_ping HTTP/1.0\\r\\n\\r\\n")
         daemon.recv(1000)
-    slowest = max(slowest, time.monotonic() - sent)
+    seconds, short = time.monotonic() - sent, was_short or is_short()
+    slowest[short] = max(slowest[short], seconds)
     time.sleep(0.5)
-print(f"{kills() - before} kills in {time.monotonic() - began:.0f} s; slowest response {slowest:.1f} s")
+print(f"{kills() - before} kills in {time.monotonic() - began:.0f} s")
+print(f"The daemon waited {(waited() - waited_before) / 1e6:.2f} s for memory")
+print(f"Slowest response: {slowest[True]:.1f} s below 128 MiB available, otherwise {slowest[False]:.1f} s")
 """
+"""The daemon queries the engine for its response. Starting a container keeps an emulated processor busy for a
+minute, so the responses while memory is short are counted separately."""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--node", default="worker1")
     parser.add_argument("--kills", default="3")
-    parser.add_argument("--start-mib", default="520", help="the service's size when it starts")
+    parser.add_argument("--seconds", default="900", help="how long to wait for these kills")
+    parser.add_argument("--start-mib", default="460", help="the service's size when it starts")
     options = parser.parse_args()
     if "asker" not in _swarmlet("service", "ls"):
         _load_image()
@@ -57,24 +74,35 @@ def main() -> None:
     leak = _LEAK.replace("START", options.start_mib)
     _create("leaker", leak, "--detach", "--constraint", f"node.hostname=={options.node}")
     try:
-        sys.stdout.write(
-            _swarmlet("lab", "exec", options.node, "--", "python3", "-c", _PROBE, options.kills, _SOCKET)
-        )
+        probe = ("python3", "-c", _PROBE, options.kills, _SOCKET, options.seconds)
+        sys.stdout.write(_swarmlet("lab", "exec", options.node, "--", *probe))
         sys.stdout.write(_effects(options.node, began))
     finally:
         _swarmlet("service", "rm", "leaker")
 
 
 def _effects(node: str, began: str) -> str:
+    status = _swarmlet("status", check=False)
+    # An emulated node that starts a container is too busy to send logs.
+    _swarmlet("service", "scale", "leaker=0", check=False)
     lines = _swarmlet("service", "logs", "--since", began, "asker", check=False).splitlines()
     lookups = Counter(line.split()[-1] for line in lines if f"@{node}" in line)
-    lines = _swarmlet("service", "logs", "leaker", check=False).splitlines()
-    sizes = {line.split()[0]: line.split()[-1] for line in lines if line.split()[-1].isdecimal()}
+    lines = _swarmlet("service", "logs", "--timestamps", "leaker", check=False).splitlines()
     events = _swarmlet("events", "--since", began, "--until", str(int(time.time())), "--filter", "type=node")
-    return (
-        f"DNS lookups: {json.dumps(lookups)}\nMiB that each task reached: {', '.join(sizes.values())}\n"
-        f"Events of nodes:\n{events}{_swarmlet('status', check=False)}"
-    )
+    return f"DNS lookups: {json.dumps(lookups)}\n{_growth(lines)}Events of nodes:\n{events}{status}"
+
+
+def _growth(lines: list[str]) -> str:
+    """Says for each task how large it became, and from which size it stalled."""
+    sizes: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
+    for time_text, task, *_, mib in map(str.split, sorted(lines)):
+        if mib.isdecimal():
+            sizes[task].append((datetime.fromisoformat(time_text).timestamp(), mib))
+    text = ""
+    for samples in sizes.values():
+        stalls = (mib for (at, mib), (then, _) in pairwise(samples) if then - at > _STALL_SECONDS)
+        text += f"A task reached {samples[-1][1]} MiB; first stall at {next(stalls, 'no size')}\n"
+    return text
 
 
 def _load_image() -> None:

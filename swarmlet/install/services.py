@@ -20,6 +20,7 @@ from swarmlet.install.host import (
     run,
     succeeds,
 )
+from swarmlet.rules.memory import TASK_SLICE
 
 _UNITS: Final = Path("/etc/systemd/system")
 _SERVICE, _SOCKET, _AS_DOCKER = "swarmlet.service", "swarmlet.socket", "swarmlet-as-docker.socket"
@@ -44,14 +45,21 @@ _PID_FILE: Final = Path("/run/swarmlet.pid")
 
 
 class Systemd:
-    paths: Final = (_UNITS / _SERVICE, _UNITS / _SOCKET, *_MEMORY_FILES, *_AS_DOCKER_FILES)
+    paths: Final = (
+        _UNITS / _SERVICE,
+        _UNITS / _SOCKET,
+        _UNITS / TASK_SLICE,
+        *_MEMORY_FILES,
+        *_AS_DOCKER_FILES,
+    )
     log: Final = "journalctl -u swarmlet"
 
     def files(self, flags: DaemonFlags, *, as_docker: bool) -> dict[Path, str]:
         listen = "\n".join(f"ListenStream={str(path).replace('%', '%%')}" for path in flags.sockets)
         sockets = Template(packaged(_SOCKET)).substitute(listen=listen, group=flags.group or "root")
         more = {path: packaged(name) for path, name in _AS_DOCKER_FILES.items() if as_docker}
-        return {_UNITS / _SERVICE: packaged(_SERVICE), _UNITS / _SOCKET: sockets, **_MEMORY_FILES, **more}
+        units = {_UNITS / name: packaged(name) for name in (_SERVICE, TASK_SLICE)}
+        return {**units, _UNITS / _SOCKET: sockets, **_MEMORY_FILES, **more}
 
     def is_as_docker(self) -> bool:
         """Whether --as-docker was given before, even if that run did not finish."""

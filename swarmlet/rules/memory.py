@@ -13,6 +13,8 @@ NODE_OUT_OF_MEMORY: Final = "killed because its node ran out of memory"
 PROBABLY_NODE_OUT_OF_MEMORY: Final = "killed, probably because its node ran out of memory"
 NO_ROOM: Final = "not enough free memory"
 """In the error of a task that waits because of measured memory."""
+TASK_SLICE: Final = "system-swarmlet_tasks.slice"
+"""The systemd slice whose limit applies to all tasks of a node together."""
 
 _CAUSES: Final = (OUT_OF_MEMORY, PROBABLY_OUT_OF_MEMORY, NODE_OUT_OF_MEMORY, PROBABLY_NODE_OUT_OF_MEMORY)
 _OOM_ERROR: Final = re.compile(rf"task: non-zero exit \(\d+\): ({'|'.join(_CAUSES)})")

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
-PROGRAM_BYTES: Final = 64 << 20
+HEADROOM_BYTES: Final = 64 << 20
 """The kernel counts the code of the daemon and the engine as reclaimable, but they cannot run without it."""
 
 
@@ -23,20 +23,46 @@ class MemorySample(NamedTuple):
     """The bytes that cannot be reclaimed, by task id."""
 
 
+class HostMemory(NamedTuple):
+    total_bytes: int
+    available_bytes: int
+    """Free memory and caches."""
+    free_swap_bytes: int
+
+    @property
+    def spare_bytes(self) -> int:
+        """How much more tasks can take, in memory and swap, and still leave the headroom."""
+        return max(0, self.available_bytes + self.free_swap_bytes - HEADROOM_BYTES)
+
+
 class GroupMemory(NamedTuple):
     used_bytes: int
     oom_kills: int
 
 
-def host_memory() -> tuple[int, int]:
-    """Returns the total and the available bytes. Caches and free swap are available. Raises OSError."""
+def host_memory() -> HostMemory:
+    """Measures the host, or the control group that confines it. Raises OSError."""
     info = _counters(PROC / "meminfo")
     total = info["MemTotal"] << 10
     available = (info["MemAvailable"] << 10) + _zfs_cache_bytes()
     for limit, used in _enclosing_limits():
         if limit < total:
             total, available = limit, min(available, limit - used)
-    return total, max(0, available + (info.get("SwapFree", 0) << 10) - PROGRAM_BYTES)
+    return HostMemory(total, available, info.get("SwapFree", 0) << 10)
+
+
+def swappiness() -> int:
+    return int((PROC / "sys/vm/swappiness").read_text())
+
+
+def unreclaimable_bytes(group: Path) -> int:
+    """Returns the memory of a control group without its caches. Raises OSError, KeyError."""
+    is_v2 = (group / "memory.current").exists()
+    name, prefix = ("memory.current", "") if is_v2 else ("memory.usage_in_bytes", "total_")
+    charged = int((group / name).read_text())
+    stat = _counters(group / "memory.stat")
+    cache = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+    return charged - cache - stat.get("slab_reclaimable", 0)
 
 
 def container_memory(pid: int, container_id: str) -> GroupMemory | None:
@@ -60,14 +86,8 @@ def _enclosing_limits() -> Iterator[tuple[int, int]]:
     for group in reversed(_groups_of("self")[1:]):
         # A group without a limit has no such file, or the word "max" in it.
         with suppress(OSError, KeyError, ValueError):
-            if (group / "memory.max").exists():
-                names, prefix = ("memory.max", "memory.current"), ""
-            else:
-                names, prefix = ("memory.limit_in_bytes", "memory.usage_in_bytes"), "total_"
-            limit, charged = (int((group / name).read_text()) for name in names)
-            stat = _counters(group / "memory.stat")
-            cache = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
-            yield limit, charged - cache - stat.get("slab_reclaimable", 0)
+            name = "memory.max" if (group / "memory.max").exists() else "memory.limit_in_bytes"
+            yield int((group / name).read_text()), unreclaimable_bytes(group)
 
 
 def _groups_of(pid: str) -> list[Path]:

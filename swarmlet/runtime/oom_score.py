@@ -18,8 +18,8 @@ UNPROTECTED: Final = 900
 """Outweighs nearly any size, and leaves higher values to users."""
 
 
-def oom_score_adj(task: pb.Task, node_memory_bytes: int, *, image_has_volumes: bool) -> int:
-    """Returns the adjustment for the task's processes.
+def oom_score_adj(task: pb.Task, capacity_bytes: int, *, image_has_volumes: bool) -> int:
+    """Returns the adjustment for the task's processes. `capacity_bytes` is what all tasks together can use.
 
     Subtracting the reservation makes the kernel compare what tasks use beyond their reservations.
     """
@@ -27,7 +27,7 @@ def oom_score_adj(task: pb.Task, node_memory_bytes: int, *, image_has_volumes: b
         return task.spec.container_spec.oom_score_adj
     if is_router(task) or ((image_has_volumes or _mounts_data(task)) and not task.one_off):
         return 0
-    reserved_share = task.spec.resources.reservations.memory_bytes / max(node_memory_bytes, 1)
+    reserved_share = task.spec.resources.reservations.memory_bytes / max(capacity_bytes, 1)
     return max(0, UNPROTECTED - math.ceil(1000 * reserved_share))
 
 

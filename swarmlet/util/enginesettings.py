@@ -40,6 +40,12 @@ class EngineSettings:
         given = [*_flag(self._argv, flag), *(entries if isinstance(entries, list) else ())]
         return [entry for entry in given if isinstance(entry, str)]
 
+    def cgroup_parent(self) -> str | None:
+        """Returns the control group for containers: empty for the default, None if no engine was found."""
+        if self._process is None:
+            return None
+        return str(next(_flag(self._argv, "cgroup-parent"), None) or self._config.get("cgroup-parent") or "")
+
     def nameservers(self) -> list[str]:
         """The addresses that containers use in place of the host's name servers; usually none."""
         found = []

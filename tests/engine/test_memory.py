@@ -37,8 +37,8 @@ async def test_a_volume_of_the_image_counts_as_data_and_the_users_own_score_wins
         APIClient.import_image_from_data, root_file_system(), repository=image, changes=["VOLUME /data"]
     )
     try:
-        assert await runtime.oom_score_adj(make_task(), image) == 0
-        assert await runtime.oom_score_adj(make_task(oom_score_adj=7), image) == 7
+        assert (await runtime.memory_settings(make_task(), image))["OomScoreAdj"] == 0
+        assert (await runtime.memory_settings(make_task(oom_score_adj=7), image))["OomScoreAdj"] == 7
     finally:
         await runtime.engine.call(APIClient.remove_image, image)
 

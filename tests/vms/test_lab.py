@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.lab import cluster, layout
+from swarmlet.rules.memory import TASK_SLICE
 from tests.vms.user import NODES, user_without_network
 
 pytestmark = [pytest.mark.qemu, pytest.mark.root, pytest.mark.timeout(3 * 3600)]
@@ -176,3 +177,17 @@ def test_down_leaves_only_the_cache_and_the_next_lab_installs_nothing(user, demo
     assert "install" not in again.stderr.lower()
     nodes = [(node["name"], node["role"], node["state"]) for node in user.status()["nodes"]]
     assert nodes == [("manager1", "manager", "Ready"), ("worker1", "worker", "Ready")]
+
+
+def test_a_leaking_task_is_killed_at_the_common_limit_and_its_node_stays_ready(user, demo):
+    """In the lab of the test before."""
+    printed = user.run(
+        f'eval "$(swarmlet lab env)"; PYTHONPATH={CHECKOUT} python -m benchmarks.memory_leak --kills 1'
+    )
+
+    group = f"/sys/fs/cgroup/system.slice/{TASK_SLICE}"
+    events = user.run(f"swarmlet lab exec worker1 cat {group}/memory.events.local")
+    assert re.search(r"^oom [1-9]", events, re.MULTILINE), events
+    assert "leaker has run out of memory" in printed
+    assert "found" in printed
+    assert "down" not in printed.partition("Events of nodes:")[2]

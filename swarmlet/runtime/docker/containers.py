@@ -21,7 +21,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.runtime import kernel_memory, procfs
 from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.docker.api.engine import Engine
-from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL, Json
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.cleanup import ImageCleanup
 from swarmlet.runtime.docker.images.disk import EngineDisk
@@ -32,6 +32,7 @@ from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks.engine_networks import EngineNetworks
 from swarmlet.runtime.docker.oom_watch import OomWatch
 from swarmlet.runtime.docker.socket import ApiSockets
+from swarmlet.runtime.docker.task_slice import TaskSlice
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
@@ -119,6 +120,7 @@ class Containers:
         self.cleanup = ImageCleanup(self.engine, self.disk, self.ended, owner=owner, remove_task=self.remove)
         self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
         self.log_limit = LogLimit(self.engine, owner)
+        self.task_slice = TaskSlice()
         self._containers: dict[str, Container] = {}
         self._info: Mapping[str, Any] | None = None
         """The engine's last description."""
@@ -153,19 +155,28 @@ class Containers:
         """Where the engine writes the container's /etc/hosts when it starts. Raises EngineUnavailable."""
         return Path((await self._described()).get("DockerRootDir", ""), "containers", container.id, "hosts")
 
-    async def oom_score_adj(self, task: pb.Task, image: str) -> int:
-        """Returns the OOM score adjustment for a new container. Raises the engine's errors."""
+    async def memory_settings(self, task: pb.Task, image: str) -> Json:
+        """Returns a new container's control group and OOM score adjustment. Raises the engine's errors."""
         inspected = await self.engine.find(APIClient.inspect_image, image) or {}
         has_volumes = bool((inspected.get("Config") or {}).get("Volumes"))
-        return oom_score_adj(
-            task, (await self._described()).get("MemTotal", 0), image_has_volumes=has_volumes
-        )
+        info = await self._described()
+        parent = await self.task_slice.parent_for(info)
+        # The kernel scores a process by its share of the limit that was reached.
+        capacity = (await self.task_slice.adjust() if parent else None) or info.get("MemTotal", 0)
+        return {
+            "CgroupParent": parent,
+            "OomScoreAdj": oom_score_adj(task, capacity, image_has_volumes=has_volumes),
+        }
 
     async def measure_memory(self) -> kernel_memory.MemorySample:
-        """Measures the host and the running containers, and counts their OOM kills. Raises OSError."""
+        """Measures the host and the running containers, and counts their OOM kills. Raises OSError.
+
+        Also keeps the tasks' common limit current.
+        """
+        await self.task_slice.adjust()
         running = {task_id: container for task_id, container in self._containers.items() if container.pid}
         host_kills = procfs.out_of_memory_kills()
-        (total_bytes, available_bytes), groups = await asyncio.to_thread(
+        host, groups = await asyncio.to_thread(
             lambda: (
                 kernel_memory.host_memory(),
                 [
@@ -179,7 +190,7 @@ class Containers:
             if group is not None:
                 used[task_id] = group.used_bytes
                 container.oom.note_sample(group.oom_kills, host_kills)
-        return kernel_memory.MemorySample(total_bytes, available_bytes, used)
+        return kernel_memory.MemorySample(host.total_bytes, host.spare_bytes, used)
 
     async def _described(self) -> Mapping[str, Any]:
         if self._info is None:

@@ -162,6 +162,8 @@ class DockerController(Controller):
             if address := self._runtime.networks.address_to_hide(self._task):
                 hosts_file = await self._runtime.hosts_file(container)
                 await meanwhile.enter_async_context(hidden(address, hosts_file))
+            # A predecessor outside the slice may have freed its memory only just now.
+            await self._runtime.task_slice.adjust()
             await self._runtime.engine.call_long(APIClient.start, container.id)
 
     async def wait(self) -> None:
@@ -391,7 +393,7 @@ class DockerController(Controller):
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
-        config["HostConfig"]["OomScoreAdj"] = await self._runtime.oom_score_adj(self._task, config["Image"])
+        config["HostConfig"] |= await self._runtime.memory_settings(self._task, config["Image"])
         config = await with_health_check(self._runtime.engine, config, self._task)
         try:
             made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)

@@ -1,4 +1,4 @@
-"""Daemons whose tasks are programs."""
+"""Daemons whose tasks are programs, and stand-ins for the host's memory."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.runtime import task_files
+from swarmlet.runtime import kernel_memory, task_files
 from swarmlet.runtime.process.runtime import ProcessRuntime
+from tests.unit.runtime.kernel_files import KernelFiles
 from tests.unit.runtime.processes import Daemon
 
 
@@ -38,3 +39,12 @@ def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(task_files, "memory_directories", lambda: [tmp_path])
     monkeypatch.setattr(task_files, "is_in_memory", lambda path: True)
     return tmp_path
+
+
+@pytest.fixture
+def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> KernelFiles:
+    monkeypatch.setattr(kernel_memory, "PROC", tmp_path / "proc")
+    monkeypatch.setattr(kernel_memory, "CGROUPS", tmp_path / "cgroup")
+    files = KernelFiles(tmp_path)
+    files.write({"proc/self/cgroup": "0::/system/daemon", "cgroup/system/memory.max": "max"})
+    return files

@@ -2,15 +2,8 @@
 
 import pytest
 
-from swarmlet.runtime import kernel_memory
-from swarmlet.runtime.kernel_memory import PROGRAM_BYTES, container_memory, host_memory
-
-MIB = 1 << 20
-
-
-def meminfo(available, swap=0):
-    sizes = {"MemTotal": 1000, "MemFree": 10, "MemAvailable": available, "SwapFree": swap}
-    return {"proc/meminfo": "".join(f"{name}:  {mib << 10} kB\n" for name, mib in sizes.items())}
+from swarmlet.runtime.kernel_memory import HEADROOM_BYTES, container_memory, host_memory
+from tests.unit.runtime.kernel_files import MIB, meminfo
 
 
 def limited(group):
@@ -19,19 +12,6 @@ def limited(group):
         f"cgroup/{group}/memory.current": 490 * MIB,
         f"cgroup/{group}/memory.stat": f"active_file {90 * MIB}\ninactive_file {200 * MIB}",
     }
-
-
-@pytest.fixture
-def write(tmp_path, monkeypatch):
-    def write(files):
-        for name, content in files.items():
-            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / name).write_text(str(content))
-
-    monkeypatch.setattr(kernel_memory, "PROC", tmp_path / "proc")
-    monkeypatch.setattr(kernel_memory, "CGROUPS", tmp_path / "cgroup")
-    write({"proc/self/cgroup": "0::/system/daemon", "cgroup/system/memory.max": "max"})
-    return write
 
 
 @pytest.mark.parametrize(
@@ -45,16 +25,18 @@ def write(tmp_path, monkeypatch):
     ],
     ids=["page cache", "swap", "ZFS", "a limit around the host", "a limit of the daemon alone"],
 )
-def test_what_can_be_reclaimed_is_available(write, files, total, available):
-    write(files)
+def test_what_can_be_reclaimed_is_available(kernel, files, total, available):
+    kernel.write(files)
 
-    assert host_memory() == (total * MIB, available * MIB - PROGRAM_BYTES)
+    host = host_memory()
+
+    assert (host.total_bytes, host.spare_bytes) == (total * MIB, available * MIB - HEADROOM_BYTES)
 
 
-def test_a_container_is_measured_with_its_subgroups_and_never_by_a_reused_pid(write):
-    write({"proc/7/cgroup": "0::/docker-abc.scope/init.scope"})
-    write({"cgroup/docker-abc.scope/memory.stat": "anon 10\nfile 500\nshmem 5"})
-    write({"cgroup/docker-abc.scope/memory.events": "oom 9\noom_kill 2"})
+def test_a_container_is_measured_with_its_subgroups_and_never_by_a_reused_pid(kernel):
+    kernel.write({"proc/7/cgroup": "0::/docker-abc.scope/init.scope"})
+    kernel.write({"cgroup/docker-abc.scope/memory.stat": "anon 10\nfile 500\nshmem 5"})
+    kernel.write({"cgroup/docker-abc.scope/memory.events": "oom 9\noom_kill 2"})
 
     assert container_memory(7, "abc") == (15, 2)
     assert container_memory(7, "other") is container_memory(8, "abc") is None

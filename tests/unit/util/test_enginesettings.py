@@ -31,6 +31,7 @@ def test_the_file_comes_before_the_unit(tmp_path):
 def test_flags_and_environment_of_the_process_count(tmp_path):
     (tmp_path / "other.json").write_text('{"insecure-registries": ["r.test"]}')
     flags = ["--dns", "192.0.2.1", "--dns=192.0.2.2", f"--config-file={tmp_path / 'other.json'}"]
+    flags += ["--cgroup-parent", "limited.slice"]
     with subprocess.Popen(
         ["dockerd", "-c", "echo; read line", *flags],
         executable="/bin/sh",
@@ -46,3 +47,4 @@ def test_flags_and_environment_of_the_process_count(tmp_path):
         assert settings.nameservers() == ["192.0.2.1", "192.0.2.2"]
         assert settings.values("insecure-registries", "insecure-registry") == ["r.test"]
         assert settings.proxies() == {"https": "http://own:3128"}
+        assert settings.cgroup_parent() == "limited.slice"
