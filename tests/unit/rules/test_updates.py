@@ -1,7 +1,9 @@
 """The contract of the update state machine. The simulation checks the manual's table with real commands."""
 
 from copy import deepcopy
+from dataclasses import FrozenInstanceError
 from datetime import timedelta
+from typing import get_args
 
 import pytest
 
@@ -314,3 +316,131 @@ def test_a_secret_that_is_rotated_during_a_hold_reaches_all_earlier_revisions(is
 
     assert updates.stored_templates(service) == [service.spec.task_template, *[rotated.task_template] * 3]
     assert service.gate.stable_digest == (revision_digest(rotated) if is_stable_known else b"")
+
+
+def test_a_rotation_keeps_the_current_spec_and_forgets_the_digest_of_another_stable_revision():
+    service = after(pb.Service(spec=with_secrets("app:1", "old")), with_secrets("app:2", "old"))
+    service.gate.stable_digest = b"\xff" * 32
+
+    rotated = after(service, updates.SecretsRotated({"old": "new"}))
+
+    assert (rotated.spec, rotated.previous_spec) == (service.spec, with_secrets("app:1", "new"))
+    assert rotated.gate.stable_digest == b""
+
+
+def rolling_back():
+    return after(updating(), TaskFailed("crashed", rollback=Rollback(V1)))
+
+
+IN_STATE = {
+    "none": lambda: after(updating(), Completed(is_verified=True), spec(replicas=2), V2),
+    "completed": lambda: after(updating(), Completed(is_verified=True)),
+    "updating": updating,
+    "held": lambda: after(updating(), Held("held")),
+    "paused": lambda: after(updating(), FAILED),
+    "rollback_started": rolling_back,
+    "rollback_paused": lambda: after(rolling_back(), FAILED),
+    "rollback_completed": lambda: after(rolling_back(), Completed(is_verified=True)),
+}
+OTHER_CHANGE = "cleared cleared stays stays stays stays stays cleared"
+OUTCOMES = {
+    "a release": ({"image": "app:3"}, "cleared cleared cleared cleared cleared cleared cleared cleared"),
+    "scaling": ({"replicas": 5}, OTHER_CHANGE),
+    "metadata": ({"labels": {"a": "b"}}, OTHER_CHANGE),
+    "placement": ({"placement": HERE}, OTHER_CHANGE),
+    "no change": ({}, "cleared stays stays stays resumes stays resumes cleared"),
+}
+
+
+@pytest.mark.parametrize(("change", "outcomes"), OUTCOMES.values(), ids=OUTCOMES)
+def test_a_submitted_spec_clears_keeps_or_resumes_each_state_as_the_manual_says(change, outcomes):
+    def outcome(before):
+        submitted = spec(**{"image": before.spec.task_template.container_spec.image, **change})
+        service = after(before, submitted, now=LATER)
+        assert service.spec == submitted
+        assert service.spec_version.index == before.spec_version.index + bool(change)
+        if not service.HasField("update_status"):
+            return "cleared"
+        return "stays" if service.update_status.state == before.update_status.state else "resumes"
+
+    assert [outcome(build()) for build in IN_STATE.values()] == outcomes.split()
+
+
+@pytest.mark.parametrize("state", IN_STATE)
+def test_only_a_paused_update_or_rollback_stays_paused(state):
+    service = IN_STATE[state]()
+    scaled = deepcopy(service.spec)
+    scaled.mode.replicated.replicas = 5
+
+    assert updates.stays_paused(service, scaled) is state.endswith("paused")
+    assert not updates.stays_paused(service, V3)
+
+
+@pytest.mark.parametrize("failing", [updating, rolling_back])
+@pytest.mark.parametrize(
+    ("failure", "change", "resumes"),
+    [
+        ({"is_overdue": True}, {"no_port_check": True}, True),
+        ({"is_overdue": True}, {"replicas": 5}, False),
+        ({"is_overdue": True}, {"placement": HERE}, False),
+        ({}, {"no_port_check": True}, False),
+        ({}, {"placement": HERE}, False),
+        ({"is_rejected": True}, {"no_port_check": True}, False),
+        ({"is_rejected": True}, {"placement": HERE}, True),
+        ({"is_rejected": True, "is_overdue": True}, {"placement": HERE, "no_port_check": True}, True),
+    ],
+)
+def test_a_change_resumes_a_pause_only_if_it_may_fix_the_failure(failing, failure, change, resumes):
+    paused = after(failing(), TaskFailed("failed", **failure))
+
+    service = after(paused, spec(paused.spec.task_template.container_spec.image, **change))
+
+    expected = pb.UPDATE_STATE_UPDATING if resumes else paused.update_status.state
+    assert service.update_status.state == expected
+
+
+@pytest.mark.parametrize("state", IN_STATE)
+def test_a_rollback_to_an_unproven_revision_has_a_first_batch_unless_the_last_update_completed(state):
+    service = after(IN_STATE[state](), RollbackRequested(V3))
+
+    is_awaited = service.update_status.first_batch == pb.FIRST_BATCH_AWAITED
+    assert service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
+    assert is_awaited is (state not in ("none", "completed"))
+
+
+def test_a_rollback_to_the_last_good_revision_has_no_first_batch():
+    service = after(updating(), FAILED, RollbackRequested(V1))
+
+    assert is_verified(service) and service.update_status.first_batch == pb.FIRST_BATCH_NOT_REQUIRED
+
+
+@pytest.mark.parametrize("state", [state for state in IN_STATE if state not in ("held", "paused")])
+def test_a_promotion_changes_no_status_but_that_of_a_held_or_paused_update(state):
+    before = at_canaries(IN_STATE[state]())
+    before.update_status.message = "at some step"
+
+    assert after(before, Promoted(), now=LATER).update_status == before.update_status
+
+
+@pytest.mark.parametrize("state", ["updating", "paused", "rollback_started", "rollback_paused"])
+def test_other_canaries_change_no_status_but_that_of_a_held_update(state):
+    before = IN_STATE[state]()
+    before.update_status.message = "at some step"
+
+    service = after(before, spec(before.spec.task_template.container_spec.image, canary={"tasks": 2}))
+
+    assert service.update_status.state == before.update_status.state
+    assert service.update_status.message == "at some step"
+
+
+@pytest.mark.parametrize("event", [*get_args(updates.Event), Rollback])
+def test_an_event_cannot_change_between_its_plan_and_its_transaction(event):
+    sent = event(*[None] * len(event.__match_args__))
+
+    with pytest.raises(FrozenInstanceError):
+        sent.message = "another"
+
+
+def test_an_unknown_event_is_an_error():
+    with pytest.raises(AssertionError):
+        transition(created(), "restart", NOW)
