@@ -282,6 +282,9 @@ class TaskMachine:
         """Waits for the task's routed ports; False if it completes first. Raises TaskFailed."""
         if not routed_ports(self.task):
             return True
+        if self._ports.report.closed_ports.ports:
+            # After an adoption, the watcher reports nothing if it finds the same ports closed as before.
+            self._report_ports()
         try:
             first, *_ = await first_of(self.controller.wait(), self._ports_open_in_time())
             return bool(first.result())

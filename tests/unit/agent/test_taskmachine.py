@@ -480,6 +480,14 @@ async def test_a_routed_task_is_starting_until_it_listens_and_says_what_it_waits
 
 
 @in_exact_time
+async def test_an_adopted_starting_task_still_names_its_closed_port_without_the_port_check(server):
+    status = {"closed_ports": {"ports": [80]}}
+    task = task_in(STARTING, endpoint=ROUTED, expected_ports={"is_disabled": True}, status=status)
+
+    assert (await Node(task).after(60)).closed_ports.ports == [80]
+
+
+@in_exact_time
 async def test_a_task_that_does_not_open_its_routed_port_in_time_is_stopped_gracefully(server):
     node = Node(task_in(endpoint=ROUTED, spec={"container_spec": {"healthcheck": {"start_period_ns": 1}}}))
     assert (await node.after(29.9)).state == STARTING
