@@ -8,6 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.rules.rejections import cause_of
+from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
 
 REASONS_MAX = 5
@@ -65,7 +66,7 @@ def format_failures(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0)
     lines = [f"{_listed(names)}: {reason}" for reason, names in troubles.items()]
     most = max(REASONS_MAX, at_least)
     rest = len(lines) - most
-    return "\n".join(lines if rest <= 0 else [*lines[:most], f"and {rest} other reasons"])
+    return "\n".join(lines if rest <= 0 else [*lines[:most], f"and {counted(rest, 'other reason')}"])
 
 
 def _listed(names: Sequence[str]) -> str:
