@@ -106,6 +106,16 @@ def assert_all_is_as_before(ledger, before):
 
 
 class TestPostgres:
+    def test_neither_scaling_nor_a_one_off_task_starts_a_second_server(self, lab, ledger):
+        before = containers(lab)
+
+        scaled = lab.swarmlet("service", "scale", "ledger_db=2", fails=True)
+        run = lab.swarmlet("service", "run", "ledger_db", fails=True)
+
+        assert "cannot have 2 replicas" in scaled
+        assert "would start its program a second time" in run
+        assert_all_is_as_before(ledger, before)
+
     @pytest.mark.parametrize("name", [NEW_WORKER, OLD_WORKER])
     def test_a_worker_that_was_down_keeps_its_containers_and_the_stand_ins_go(self, lab, ledger, name):
         before = containers(lab)
