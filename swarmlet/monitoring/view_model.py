@@ -79,8 +79,7 @@ class ViewModel:
             kind = str(event.object.WhichOneof("object"))
             self._backups.apply(event)
             self.work.apply(event)
-            if kind == "task":
-                self._oom.apply(event)
+            self._oom.apply(event)
             if kind == "cluster":
                 self._vxlan_port = event.object.cluster.data_path_port or VXLAN_PORT
                 self._heartbeat_seconds = event.object.cluster.spec.dispatcher.heartbeat_period_ns / 1e9

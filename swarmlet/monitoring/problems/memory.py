@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from copy import deepcopy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import ended_at
+from swarmlet.api.taskstate import ended_at, is_desired
 from swarmlet.monitoring.problems.detection import WARNING, Fault, Problem, memory_advice
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.rules.memory import is_oom_error, oom_kill_count
+from swarmlet.rules.revision import Revision
 
 KILL_SECONDS: Final = 24 * 3600.0
-"""How long a kill is listed, unless its service is updated."""
+"""How long a kill is listed, unless another release replaces its task."""
 EFFECT_SECONDS: Final = 600.0
 """How long a kill explains its node's elections and slow syncs, which are listed for as long."""
 _LINES_MAX: Final = 3
@@ -43,11 +45,13 @@ class _Kills(NamedTuple):
     """The OOM kills in one task."""
 
     last_at: float
-    service_id: str
-    node_id: str
     processes: int
-    limit_bytes: int
     has_ended_task: bool
+    task: pb.Task
+
+    @property
+    def limit_bytes(self) -> int:
+        return self.task.spec.resources.limits.memory_bytes
 
 
 class OomProblems:
@@ -55,22 +59,31 @@ class OomProblems:
 
     def __init__(self) -> None:
         self._kills: dict[str, _Kills] = {}
+        self._revisions: dict[str, Revision] = {}
 
     def apply(self, event: pb.WatchEvent) -> None:
-        task = event.object.task
+        is_deleted = event.kind == pb.CHANGE_KIND_DELETE
+        if event.object.HasField("task"):
+            self._apply_task(event.object.task, is_deleted=is_deleted)
+        elif event.object.HasField("service") and is_deleted:
+            self._revisions.pop(event.object.service.id, None)
+        elif event.object.HasField("service"):
+            # A copy, so that the event and the rest of the service can be freed.
+            service = pb.Service(spec=pb.ServiceSpec(task_template=event.object.service.spec.task_template))
+            self._revisions[event.object.service.id] = Revision(service, node_of=lambda _: None)
+
+    def _apply_task(self, task: pb.Task, *, is_deleted: bool) -> None:
         count = oom_kill_count(task)
-        if not count or task.one_off or event.kind == pb.CHANGE_KIND_DELETE:
+        if not count or task.one_off or is_deleted:
             self._kills.pop(task.id, None)
             return
         has_ended = is_oom_error(task.status.err)
         last_at = seconds(task.status.container_status.oom_kills.last_at)
         self._kills[task.id] = _Kills(
             ended_at(task).timestamp() if has_ended else last_at,
-            task.service_id,
-            task.node_id,
             count,
-            task.spec.resources.limits.memory_bytes,
             has_ended,
+            deepcopy(task),
         )
 
     def added_to(
@@ -82,10 +95,9 @@ class OomProblems:
     ) -> Iterable[Problem]:
         """Returns the services' problems with their kills, still one for each. `names` are those of nodes."""
         by_service: defaultdict[str, list[_Kills]] = defaultdict(list)
-        for kills in sorted(self._kills.values(), reverse=True):
-            service = services.get(kills.service_id)
-            if service is not None and kills.last_at > max(now - KILL_SECONDS, _replaced_at(service)):
-                by_service[kills.service_id].append(kills)
+        for kills in sorted(self._kills.values(), key=lambda kills: kills.last_at, reverse=True):
+            if kills.last_at > now - KILL_SECONDS and self._is_current(kills.task):
+                by_service[kills.task.service_id].append(kills)
         merged = dict(problems)
         for service_id, tasks in by_service.items():
             found = _kills_problem(services[service_id], tasks, names, now)
@@ -96,16 +108,17 @@ class OomProblems:
             merged[service_id] = found
         return merged.values()
 
-
-def _replaced_at(service: Row) -> float:
-    """Returns the time until which kills belong to an earlier revision: for a rollback, that is its end."""
-    update = service["update"]
-    return float(update["completed" if update["state"] == "rollback_completed" else "started"])
+    def _is_current(self, task: pb.Task) -> bool:
+        """Whether the task is of its service's present release, or still runs beside that."""
+        revision = self._revisions.get(task.service_id)
+        return revision is not None and (is_desired(task) or revision.is_same_release(task))
 
 
 def _kills_problem(service: Row, tasks: list[_Kills], names: Mapping[str, str], now: float) -> Problem:
     """Returns the problem of a service's kills, which are sorted newest first."""
-    lines = dict.fromkeys(_describe(kills, names.get(kills.node_id, kills.node_id)) for kills in tasks)
+    lines = dict.fromkeys(
+        _describe(kills, names.get(kills.task.node_id, "a removed node")) for kills in tasks
+    )
     recent = (kills for kills in tasks if now - kills.last_at < EFFECT_SECONDS)
     return Problem(
         WARNING,
@@ -114,9 +127,9 @@ def _kills_problem(service: Row, tasks: list[_Kills], names: Mapping[str, str], 
         f"{service['name']} has run out of memory",
         "\n".join(list(lines)[:_LINES_MAX]),
         tasks[-1].last_at,
-        f"{memory_advice(service['name'])} This is listed for a day, or until the service's next update.",
+        f"{memory_advice(service['name'])} This is listed for a day, or until an update replaces the tasks.",
         cause_id="memory",
-        blames={kills.node_id: Fault.MEMORY for kills in recent if not kills.limit_bytes},
+        blames={kills.task.node_id: Fault.MEMORY for kills in recent if not kills.limit_bytes},
     )
 
 

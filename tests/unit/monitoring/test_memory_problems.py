@@ -34,22 +34,36 @@ def restarted(error=KILLED):
     return shop, ended(shop, NODE, pb.TASK_STATE_FAILED, error=error), running
 
 
-def test_a_single_kill_is_listed_for_a_day_or_until_an_update():
+def test_a_single_kill_is_listed_for_a_day():
     shop, *tasks = restarted()
 
     assert titles(listed(shop, *tasks, minutes=23 * 60)) == {"shop has run out of memory": []}
     assert not listed(shop, *tasks, minutes=25 * 60)
-    shop.update_status.started_at.FromDatetime(NOW + timedelta(seconds=5))
-    assert not listed(shop, *tasks)
 
 
-def test_the_kills_of_a_release_that_was_rolled_back_are_not_listed():
+def test_the_kills_of_another_release_are_not_listed_even_if_they_came_during_the_update():
     shop, *tasks = restarted()
-    shop.previous_spec.name = "shop"
-    shop.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
-    shop.update_status.completed_at.FromDatetime(NOW + timedelta(seconds=5))
+    shop.update_status.started_at.FromDatetime(NOW - timedelta(seconds=5))
+    shop.spec.task_template.resources.limits.memory_bytes = 100 << 20
 
     assert not listed(shop, *tasks)
+
+
+def test_the_kills_in_a_task_that_an_update_has_not_replaced_yet_are_listed():
+    shop, _, running = restarted()
+    running.status.container_status.oom_kills.CopyFrom(pb.OomKills(count=1, last_at=NOW))
+    shop.spec.task_template.resources.limits.memory_bytes = 100 << 20
+
+    assert titles(listed(shop, running)) == {"shop has run out of memory": []}
+
+
+def test_a_removed_node_is_not_named_by_its_id():
+    shop, killed, running = restarted()
+    killed.node_id = "gone"
+
+    (found,) = listed(shop, killed, running)
+
+    assert found.reason.startswith("The kernel of a removed node has killed a task")
 
 
 def test_the_output_of_a_health_check_is_no_kill():
@@ -68,7 +82,8 @@ def test_a_service_that_does_not_run_keeps_its_one_problem():
 @pytest.mark.parametrize(("limit", "minutes", "effects"), [(0, 1, EFFECTS), (0, 20, []), (64 << 20, 1, [])])
 def test_only_a_recent_kill_for_the_nodes_memory_explains_its_stalls(limit, minutes, effects):
     shop, killed, running = restarted()
-    killed.spec.resources.limits.memory_bytes = limit
+    for spec in (shop.spec.task_template, killed.spec):
+        spec.resources.limits.memory_bytes = limit
 
     found = listed(shop, killed, running, minutes=minutes, **STALLS)
 
