@@ -56,7 +56,8 @@ def second_writer_refusal(
         remedy += " in both the volume's name and its device"
     return (
         f"{_describe_owner(spec, names)}, and cannot have {_describe_tasks(spec.mode)}: "
-        f"{remedy}, or allow several writers with {several_writers_setting(spec)}"
+        f"{remedy}. Two database servers on the same files destroy them; only for a program that is made to "
+        f"share its files, allow several writers with {several_writers_setting(spec)}"
     )
 
 

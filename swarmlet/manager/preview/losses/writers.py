@@ -20,6 +20,7 @@ from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.volumes import written_volumes
 from swarmlet.rules.writers import (
     allows_writers,
+    guarded_mounts,
     rollout_configs,
     second_writer_refusal,
     second_writer_warning,
@@ -205,7 +206,13 @@ def _excludes(change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpe
     # The services of a project are single writers unasked, and share their volumes on purpose.
     if {spec.name, other.name} <= change.project and not is_same_program(spec, other):
         return False
-    return any(each.task_template.placement.single_writer for each in (spec, other))
+    return _is_exclusive(spec, storage) or _is_exclusive(other, storage)
+
+
+def _is_exclusive(spec: pb.ServiceSpec, storage: Storage) -> bool:
+    """Whether the service is a single writer, or keeps a database in the storage."""
+    guarded = {Storage.of(mount).source for mount in guarded_mounts(spec, spec.task_template)}
+    return spec.task_template.placement.single_writer or storage.source in guarded
 
 
 def _two_services(

@@ -113,6 +113,16 @@ async def test_other_service_that_writes_to_a_single_writers_volume_gets_a_warni
     assert set(warnings) <= set(announced)
 
 
+async def test_a_second_service_on_a_databases_volume_gets_a_warning_without_any_flag(desk):
+    database, other = a_spec(), a_spec(name="other")
+    database.task_template.container_spec.mounts[0].target = "/var/lib/postgresql/data"
+    await created(desk, database)
+
+    (warning,) = await warnings_of(desk, other)
+
+    assert "and other would both write to volume data" in warning
+
+
 async def test_single_writer_waits_for_its_feature_level():
     with pytest.raises(FailedPrecondition, match="needs feature level 4"):
         await created(desk_with(level=3), a_spec(single_writer=True))
