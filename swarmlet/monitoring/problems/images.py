@@ -24,18 +24,20 @@ def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str,
     by_platform: dict[str, dict[str, set[str]]] = {}
     for task in tasks:
         if "build" in task and task.get("image") == service["image"] and (node := nodes.get(task["node"])):
-            by_platform.setdefault(node["platform"], {}).setdefault(task["build"], set()).add(node["name"])
+            replica = f"{service['name']}.{task['slot']}" if task.get("slot") else service["name"]
+            places = by_platform.setdefault(node["platform"], {}).setdefault(task["build"], set())
+            places.add(f"{replica} on {node['name']}")
     builds = next((builds for builds in by_platform.values() if len(builds) > 1), None)
     if builds is None:
         return None
     name, image = service["name"], service["image"]
-    places = elide(sorted(f"one on {elide(sorted(names))}" for names in builds.values()))
+    listed = elide(sorted(f"one in {elide(sorted(places))}" for places in builds.values()))
     return Problem(
         WARNING,
         "image",
         service["id"],
         f"The replicas of {name} run different builds",
-        f"Image {image} is not pinned to a digest, and {len(builds)} builds of it run: {places}.",
+        f"Image {image} is not pinned to a digest, and {len(builds)} builds of it run: {listed}.",
         advice=f'Run "swarmlet image push {image}" where the right build is, and deploy the name that it '
         f'prints. If all nodes have the right build, run "swarmlet service restart {name}".',
         cause_id="mixed-builds",

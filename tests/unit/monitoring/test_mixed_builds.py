@@ -23,10 +23,10 @@ def problems(build="new", architecture="x86_64", state=pb.TASK_STATE_RUNNING, up
     return [problem for problem in view_model.problems if "different builds" in problem.title]
 
 
-def test_the_nodes_of_each_build_are_named():
+def test_the_replicas_of_each_build_are_named():
     (problem,) = problems()
 
-    assert "one on a, one on b" in problem.reason
+    assert "one in web.1 on a, one in web.2 on b" in problem.reason
 
 
 @pytest.mark.parametrize(

@@ -364,6 +364,12 @@ class _Comparison:
         is_promised = bool(self.spec.mode.replicated.stopped_replicas) and not self.outcome.is_removed
         kind = pb.LOSS_KIND_LEFT_BEHIND if is_promised else pb.LOSS_KIND_RISK
         remedy = "" if is_global(self.spec.mode) else f"{how_to_pin(self.name)} leads it there"
+        if remedy and self.outcome.is_removed:
+            remedy = f"before the removal, {remedy}"
+            if is_path(data.name):
+                remedy += (
+                    f". Afterwards, give the new service the constraint node.hostname=={self._host(data)}"
+                )
         return self._loss(kind, text, remedy)
 
     def _stops(self, data: Data, number: int = 0) -> pb.Loss:

@@ -348,6 +348,16 @@ async def test_a_paused_node_is_activated_for_a_restart(user):
     user.assert_keeps_all_rows()
 
 
+@story(database, {"mount": PATH, "by_stack": True})
+async def test_a_removed_service_finds_its_path_again_by_a_constraint(user):
+    said = await user.run("service rm DB")
+    constraint = re.search(r"Afterwards, give the new service the constraint (node.hostname==\w+)", said)[1]
+
+    await user.up(settings={"placement": {"constraints": [constraint]}})
+
+    user.assert_keeps_all_rows()
+
+
 @story(database, {"mount": "data", "extension": {"sticky_volumes": True}})
 async def test_room_is_made_on_a_full_node(user):
     await user.run(
