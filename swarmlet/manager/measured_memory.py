@@ -36,6 +36,8 @@ class MeasuredMemory:
         self._reports: dict[str, pb.MemoryReport] = {}
         self._tasks: dict[str, dict[str, pb.TaskMemory]] = {}
         """By node id first, so that a node speaks only for its own tasks."""
+        self._largest: dict[str, int] = {}
+        """By node id: the typical size of its largest task."""
         self._nodes: dict[str, tuple[int, NodeMemory]] = {}
         """A cache, with the revision of each node's tasks."""
 
@@ -46,9 +48,10 @@ class MeasuredMemory:
         self.forget(node_id)
         self._reports[node_id] = report
         self._tasks[node_id] = {task.task_id: task for task in report.tasks}
+        self._largest[node_id] = max((task.typical_bytes for task in report.tasks), default=0)
 
     def forget(self, node_id: str) -> None:
-        for table in (self._reports, self._tasks, self._nodes):
+        for table in (self._reports, self._tasks, self._largest, self._nodes):
             table.pop(node_id, None)
 
     def clear(self) -> None:
@@ -66,6 +69,10 @@ class MeasuredMemory:
         if settled := [task.typical_bytes for task in measured if not task.is_new]:
             return median_low(settled)
         return median_high(task.typical_bytes for task in measured) if measured else 0
+
+    def largest_typical_bytes(self) -> int:
+        """Returns an upper bound for `typical_bytes` of every service."""
+        return max(self._largest.values(), default=0)
 
     def of_node(self, view: Tables, node_id: str) -> NodeMemory | None:
         """Returns None for a node that has sent no figures."""

@@ -6,7 +6,7 @@ A task is expected to become as large as its service's median replica. A node wi
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import Final, NamedTuple
@@ -50,6 +50,7 @@ class MemoryRoom:
         self._view = view
         self._measured = measured
         self._typical_bytes = cache(partial(measured.typical_bytes, view))
+        self._largest_bytes = cache(measured.largest_typical_bytes)
         self.filter = Filter("resources", f"{NO_ROOM} on {{}}", self._check_for)
         self.has_refused = False
         """Whether the filter has turned a node away."""
@@ -65,16 +66,26 @@ class MemoryRoom:
             return True
         return self._available_bytes(account) >= CLEARLY_SHARE * self._expected_bytes(task)
 
-    def rank(self, task: pb.Task, stopping: Mapping[str, int], account: NodeInfo) -> MemoryRank:
-        """Ranks a node. `stopping` counts, by node, the service's tasks that stop before this one starts."""
-        has_oom_killed = account.has_oom_killed(task.service_id, self._now)
+    def ranking(self, task: pb.Task, stopping: Mapping[str, int]) -> Callable[[NodeInfo], MemoryRank]:
+        """Returns the function that ranks nodes for the task.
+
+        `stopping` counts, by node, the service's tasks that stop before this one starts.
+        """
+        return partial(self._rank, task.service_id, self._expected_bytes(task), stopping)
+
+    def _rank(self, service_id: str, size: int, stopping: Mapping[str, int], account: NodeInfo) -> MemoryRank:
+        has_oom_killed = account.has_oom_killed(service_id, self._now)
         node = self._measured.of_node(self._view, account.id)
         if node is None:
             return MemoryRank(has_oom_killed=True) if has_oom_killed else _ROOMY
-        size = self._expected_bytes(task)
-        left = self._available_bytes(account) + (stopping.get(account.id, 0) - 1) * size
-        nominal = NOMINAL_BYTES * (node.unmeasured_tasks + account.booked.total())
+        booked_tasks = sum(account.booked.values())
+        nominal = NOMINAL_BYTES * (node.unmeasured_tasks + booked_tasks)
         plenty = min(node.total_bytes / 2, PLENTY_BYTES)
+        # Every service ranks every node. This bound spares most of them the sum over their new tasks.
+        growth_max = (sum(node.new_tasks.values()) + booked_tasks) * self._largest_bytes()
+        if node.available_bytes - growth_max - size - nominal >= plenty and not has_oom_killed:
+            return _ROOMY
+        left = self._available_bytes(account) + (stopping.get(account.id, 0) - 1) * size
         step = math.floor(STEPS * (1 - (left - nominal) / plenty))
         return MemoryRank(left < nearly_full_bytes(node.total_bytes), has_oom_killed, max(0, step))
 

@@ -11,7 +11,6 @@ from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import STICKY_WAIT_NS
@@ -380,7 +379,7 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
     pipeline = Pipeline(group[0], filters)
     replaced = replaced_on_nodes(context.view, group)
     turns = yield from _turns(context, group[0])
-    memory_rank = partial(context.room.rank, group[0], replaced if group[0].takes_place_of else {})
+    memory_rank = context.room.ranking(group[0], replaced if group[0].takes_place_of else {})
     tree = Branch(group[0], candidates, spread_labels(group[0]), replaced, turns, memory_rank)
     yield from tree.grow(pipeline, context.now)
     for task in group:
