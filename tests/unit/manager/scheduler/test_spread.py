@@ -1,7 +1,6 @@
 """Which of the nodes that can run a task gets it."""
 
 from collections import Counter
-from functools import partial
 
 import pytest
 
@@ -12,7 +11,7 @@ from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeInfo
 from swarmlet.store.tables import Tables
-from tests.builders import NOW, a_task
+from tests.builders import NOW, a_service, a_task
 from tests.unit.manager.plans.nodes import DOWN, host
 from tests.unit.manager.plans.parameters import in_both_orders
 from tests.unit.manager.plans.placement import running, using
@@ -36,7 +35,7 @@ def spread(count, *accounts, over=(), replaced=None, free_mib=None):
     measured = MeasuredMemory()
     for name, mib in (free_mib or {}).items():
         measured.note(name, pb.MemoryReport(total_bytes=1 << 30, available_bytes=mib << 20))
-    memory_rank = partial(MemoryRoom(Tables(), measured, NOW).rank, TASK, {})
+    memory_rank = MemoryRoom(Tables(), measured, NOW).ranking(TASK, {})
     tree = Branch(TASK, accounts, list(over), replaced or {}, {}, memory_rank)
     pipeline, chosen = Pipeline(TASK), Counter()
 
@@ -154,3 +153,18 @@ def test_memory_counts_before_the_number_of_tasks_only_where_it_is_short(free_mi
     accounts = account("n1"), account("n2", others=1)
 
     assert spread(1, *accounts, free_mib={"n1": free_mib, "n2": 900}) == {chosen: 1}
+
+
+@pytest.mark.parametrize(("booked", "is_short"), [(0, False), (1, True)])
+def test_a_node_that_is_empty_now_is_short_of_memory_once_a_large_task_is_booked(booked, is_short):
+    large, view, measured = a_service("large"), Tables(), MeasuredMemory()
+    replica = a_task(large, node_id="other")
+    view.tasks.put(replica)
+    measured.note("other", pb.MemoryReport(tasks=[{"task_id": replica.id, "typical_bytes": 800 << 20}]))
+    node = account("n1")
+    measured.note(node.id, pb.MemoryReport(total_bytes=1000 << 20, available_bytes=850 << 20))
+    node.booked[large.id] = booked
+
+    rank = MemoryRoom(view, measured, NOW).ranking(TASK, {})(node)
+
+    assert rank.becomes_nearly_full is is_short
