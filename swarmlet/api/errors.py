@@ -91,7 +91,7 @@ class TooOld(FailedPrecondition):
     kind = "too-old"
 
 
-class Overtaken(FailedPrecondition):
+class Superseded(FailedPrecondition):
     """A newer command has taken over the work that the request belongs to."""
 
     kind = "overtaken"
@@ -104,7 +104,9 @@ class AmbiguousAddress(InvalidArgument):
 
 
 _BY_CODE_NAME = {each.code_name: each for each in SwarmletError.__subclasses__()}
-_BY_KIND: dict[str, type[SwarmletError]] = {each.kind: each for each in (TooOld, Overtaken, AmbiguousAddress)}
+_BY_KIND: dict[str, type[SwarmletError]] = {
+    each.kind: each for each in (TooOld, Superseded, AmbiguousAddress)
+}
 
 
 def from_code(code: enum.Enum, message: str, kind: str = "") -> SwarmletError:

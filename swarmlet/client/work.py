@@ -1,6 +1,6 @@
 """Tells the swarm of a command that has several steps: before its first change, while it runs, at its end.
 
-    with Work(client, "stack shop") as work:
+    with CommandRecord(client, "stack shop") as work:
         plan = ...
         work.begin()
         work.client.update(...)  # refused once a newer command has begun
@@ -20,7 +20,7 @@ from typing import Any, Self
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Overtaken
+from swarmlet.api.errors import Superseded
 from swarmlet.client.client import Client
 from swarmlet.client.errors import INTERRUPTED, CliError, DaemonError
 from swarmlet.client.options import TYPED_WORDS
@@ -32,7 +32,7 @@ _FAREWELL_SECONDS = 3.0
 """How long a command that has failed or was interrupted tries to say so."""
 
 
-class Work:
+class CommandRecord:
     """Made before the command reads what it will change: of two commands, the one that was made later wins.
 
     Leaving the block raises CliError if the command was overtaken, whatever else has happened.
@@ -118,7 +118,7 @@ class Work:
             self._update(hasty, state=pb.WORK_STATE_INTERRUPTED if is_interrupted else pb.WORK_STATE_FAILED)
         except CliError as refusal:
             # Otherwise the record expires by itself.
-            if is_overtaken(refusal):
+            if is_superseded(refusal):
                 raise refusal from None
         if is_interrupted and not self._ended.is_set():
             line = shlex.join(["swarmlet", *self._options, *self._words])
@@ -140,7 +140,7 @@ class Work:
 @contextmanager
 def importing(client: Client) -> Iterator[Client]:
     """Records a `swarm import`, and yields the client for its changes."""
-    with Work(client, "Docker's swarm") as work:
+    with CommandRecord(client, "Docker's swarm") as work:
         work.begin()
         try:
             yield work.client
@@ -150,8 +150,8 @@ def importing(client: Client) -> Iterator[Client]:
             raise
 
 
-def is_overtaken(error: CliError) -> bool:
-    return isinstance(error, DaemonError) and error.kind == Overtaken.kind
+def is_superseded(error: CliError) -> bool:
+    return isinstance(error, DaemonError) and error.kind == Superseded.kind
 
 
 def _read(client: Client, subject: str) -> pb.GetWorkResponse:

@@ -43,7 +43,7 @@ from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
-from swarmlet.control.resources.work import WorkRecords
+from swarmlet.control.resources.work import CommandRecords
 from swarmlet.control.usage_history import usage_history
 from swarmlet.control.watch import Watches
 
@@ -65,7 +65,7 @@ class Control(
     RouteCertificates,
     Volumes,
     Backups,
-    WorkRecords,
+    CommandRecords,
     Watches,
 ):
     """The service Control on one manager; the methods are those of the rpcs."""

@@ -27,7 +27,7 @@ from swarmlet.client.remote import session
 from swarmlet.client.remote.discovery import SSH_LABEL as SSH_LABEL
 from swarmlet.client.remote.discovery import leads_to as leads_to
 from swarmlet.client.requests import warn
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.provision import replace
 from swarmlet.provision.host import Host, Refused
 from swarmlet.provision.waiting import parallel_failures_of, wait_until
@@ -155,7 +155,7 @@ def add_nodes(
         warn([f"WARNING: new nodes get version {version.current()}, and the manager has {running}"])
     former: dict[Host, list[pb.Node]] = {}
     context_lock = threading.Lock()
-    work = {host: Work(client, f"host {str(host).rpartition('@')[2]}") for host in hosts}
+    work = {host: CommandRecord(client, f"host {str(host).rpartition('@')[2]}") for host in hosts}
 
     def check(host: Host) -> None:
         host.check()

@@ -18,7 +18,7 @@ from swarmlet.api import pb
 from swarmlet.client.contexts import default_host
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.provision import upgrade
 from swarmlet.provision.rolling import RollingRestart
 from swarmlet.rules.work import is_begun
@@ -100,7 +100,7 @@ def clean_up(restart: RollingRestart) -> None:
     upgrade.restore_heartbeat(restart.client)
 
 
-def _work_on(restart: RollingRestart, node: pb.Node) -> Work:
+def _work_on(restart: RollingRestart, node: pb.Node) -> CommandRecord:
     name = node.description.hostname or node.id
     return restart.open_work("upgrade", [name], words=("node", "upgrade", name))
 

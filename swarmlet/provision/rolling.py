@@ -20,7 +20,7 @@ from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.losses import losses_of_drain
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.stalled import not_running
-from swarmlet.client.work import Work, is_overtaken
+from swarmlet.client.work import CommandRecord, is_superseded
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
 from swarmlet.provision.waiting import wait_until
@@ -45,7 +45,7 @@ class RollingRestart:
     It restarts the node after `confirm`.
     """
 
-    _work: Work
+    _work: CommandRecord
 
     def __init__(self, options: GlobalOptions, timeout_seconds: float) -> None:
         """The timeout is for each wait. Raises CliError."""
@@ -56,10 +56,10 @@ class RollingRestart:
         self.client = options._replace(timeout_seconds=seconds, is_patient=True).connect()
         self._timeout_seconds = timeout_seconds
 
-    def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> Work:
+    def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> CommandRecord:
         """Returns the run's work, which the caller begins with the nodes that are due."""
         listed = ", ".join(sorted(names))
-        self._work = Work(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
+        self._work = CommandRecord(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
         self.client = self._work.client
         return self._work
 
@@ -168,7 +168,7 @@ class RollingRestart:
             except NotFound:
                 raise
             except CliError as error:
-                if is_overtaken(error):
+                if is_superseded(error):
                     raise
                 return f"{error}\nIt is still so"
 

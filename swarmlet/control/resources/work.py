@@ -10,7 +10,7 @@ from copy import deepcopy
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument, Overtaken
+from swarmlet.api.errors import InvalidArgument, Superseded
 from swarmlet.api.features import WORK_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.control.base import ControlBase
@@ -26,7 +26,7 @@ _SUBJECT_LENGTH: Final = 12
 """An id begins with a digest of its subject, by which its successor is found."""
 
 
-class WorkRecords(ControlBase):
+class CommandRecords(ControlBase):
     async def get_work(self, request: pb.GetWorkRequest) -> pb.GetWorkResponse:
         """Returns the command record of a subject, such as a stack, and the manager's current time."""
         view = self.store.view
@@ -39,7 +39,7 @@ class WorkRecords(ControlBase):
     async def begin_work(self, request: pb.BeginWorkRequest) -> pb.BeginWorkResponse:
         """Creates a command record, which supersedes the previous record of the same subject.
 
-        Raises Overtaken if a command that started later has already replaced that record.
+        Raises Superseded if a command that started later has already replaced that record.
         """
         spec, operation_id = request.spec, self._operation_id(request.operation_id)
         if not (spec.name and spec.kind) or spec.ByteSize() > SPEC_BYTES_MAX:
@@ -59,14 +59,14 @@ class WorkRecords(ControlBase):
                 # Clocks only decide between commands that have overlapped.
                 is_later = former.started_at.ToNanoseconds() > request.started_at.ToNanoseconds()
                 if former.id != request.seen_id and is_later:
-                    raise _overtaken(describe_work(former))
+                    raise _superseded(describe_work(former))
                 transaction.delete(pb.Work, former.id)
                 if left := unfinished(former):
                     response.overtaken.CopyFrom(left[0])
                     work.displaced.CopyFrom(min(left, key=lambda record: record.spec.is_partial))
                     work.displaced.ClearField("displaced")
                     # Its node may be restarting.
-                    work.turn = former.turn if self._has_turn(former) else ""
+                    work.turn = former.turn if self._has_restart_lease(former) else ""
             transaction.create(work)
 
         response.index = await self._commit(operation_id, begin)
@@ -75,7 +75,7 @@ class WorkRecords(ControlBase):
     async def update_work(self, request: pb.UpdateWorkRequest) -> pb.UpdateWorkResponse:
         """Renews a command record's lease, stores its state, and acquires or releases the restart lease.
 
-        Changes nothing if the command has ended, or the response has an `obstacle`. Raises Overtaken if the
+        Changes nothing if the command has ended, or the response has an `obstacle`. Raises Superseded if the
         command was superseded, even after it has ended.
         """
         if request.state not in pb.WorkState.values() or request.lease_seconds > LEASE_SECONDS_MAX:
@@ -93,7 +93,7 @@ class WorkRecords(ControlBase):
                 if request.HasField("turn"):
                     work.turn = request.turn
                 if request.turn:
-                    self._take_turn(transaction, work)
+                    self._take_restart_lease(transaction, work)
                 if request.restarted_node_id in work.spec.node_ids:
                     work.spec.node_ids.remove(request.restarted_node_id)
                 _set_state(work, request.state)
@@ -101,7 +101,7 @@ class WorkRecords(ControlBase):
         response.index = await self._commit(request.operation_id, update)
         return response
 
-    def _has_turn(self, work: pb.Work) -> bool:
+    def _has_restart_lease(self, work: pb.Work) -> bool:
         """Whether the command holds an unexpired restart lease.
 
         The lease outlasts an interruption of the command, because the node may be about to go down.
@@ -112,11 +112,11 @@ class WorkRecords(ControlBase):
         """Says why the command cannot get the node's restart lease; empty if it can, or names no node."""
         for other in view.work if node_id else ():
             can_inherit_lease = other.turn == node_id and other.state != pb.WORK_STATE_RUNNING
-            if other.id != work.id and self._has_turn(other) and not can_inherit_lease:
+            if other.id != work.id and self._has_restart_lease(other) and not can_inherit_lease:
                 return f"it is the turn of {view.hostname(other.turn)}, for {describe_work(other)}"
         return ""
 
-    def _take_turn(self, transaction: Transaction, work: pb.Work) -> None:
+    def _take_restart_lease(self, transaction: Transaction, work: pb.Work) -> None:
         """Clears the restart lease of all other unfinished commands on nodes.
 
         Their records are always written, so that one of two concurrent requests conflicts and has to retry. A
@@ -138,7 +138,7 @@ class WorkRecords(ControlBase):
 def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None:
     """Adds a versioned write of the command record to the Raft entry, to fence off a superseded command.
 
-    The entry is then refused even if a takeover is already in the log, but not yet applied. Raises Overtaken.
+    The entry is then refused even if a takeover is already in the log, but not yet applied. Raises Superseded.
     """
     work = deepcopy(_current(transaction.view, work_id))
     work.has_changes = True
@@ -147,19 +147,19 @@ def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None
 
 
 def _current(view: Tables, work_id: str) -> pb.Work:
-    """Returns the command record with this id. Raises Overtaken if it was superseded."""
+    """Returns the command record with this id. Raises Superseded if it was superseded."""
     work = view.work.get(work_id)
     if work is None:
         successors = view.work.by_id_prefix(work_id[:_SUBJECT_LENGTH])
-        raise _overtaken(describe_work(successors[0]) if successors else "another command")
+        raise _superseded(describe_work(successors[0]) if successors else "another command")
     if work.overtaken_by:
-        raise _overtaken(work.overtaken_by)
+        raise _superseded(work.overtaken_by)
     return work
 
 
-def _overtaken(by: str) -> Overtaken:
+def _superseded(by: str) -> Superseded:
     """Builds the error for a command that was superseded by the command that `by` describes."""
-    return Overtaken(f"{by} has overtaken this command, which changes nothing more")
+    return Superseded(f"{by} has overtaken this command, which changes nothing more")
 
 
 def _set_state(work: pb.Work, state: pb.WorkState.ValueType) -> None:

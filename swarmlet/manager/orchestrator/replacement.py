@@ -142,7 +142,7 @@ def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
     return bool(new.takes_place_of) and _is_prepared(context, new) and is_starting(new)
 
 
-def may_be_joined(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
+def can_overlap_successor(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
     """Whether a task that has to leave its node runs until its successor does, as in an update.
 
     Not after a successor has failed: the next ones are restarted as always. Nor while the task that it

@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.replacement import may_be_joined
+from swarmlet.manager.orchestrator.replacement import can_overlap_successor
 from swarmlet.manager.orchestrator.restart import nanoseconds
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace, retire
@@ -207,7 +207,7 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
         if slot.progress is Progress.IDLE:
             busy += 1
             # It may still run, on a node that it has to leave.
-            if may_be_joined(context, slot.task, slot.slot) or context.budget.allows(slot.task):
+            if can_overlap_successor(context, slot.task, slot.slot) or context.budget.allows(slot.task):
                 plan.edits.append(_replace(context, slot))
         elif slot.progress is Progress.CHANGING or _awaits_readiness(slot):
             busy += 1
@@ -252,7 +252,7 @@ def _replace(context: PlanContext, slot: SlotUpdate) -> Edit:
             context,
             slot.task,
             is_canary=context.is_held_back,
-            stop_old=not may_be_joined(context, slot.task, slot.slot),
+            stop_old=not can_overlap_successor(context, slot.task, slot.slot),
         )
     waits_for = slot.task.id if context.stops_first(slot.task) else ""
     return replace(context, slot.task, is_canary=context.is_held_back, stop_old=False, waits_for=waits_for)

@@ -19,7 +19,7 @@ from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
 from swarmlet.manager.orchestrator.dependencies import note_wait
 from swarmlet.manager.orchestrator.last_good import fallback_model
-from swarmlet.manager.orchestrator.replacement import keeps_old_task, may_be_joined, pair_of
+from swarmlet.manager.orchestrator.replacement import can_overlap_successor, keeps_old_task, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
@@ -199,7 +199,7 @@ def _follow(
         plan.requeue_at(time_of(ended.start_after))
         return
     is_followed = may_follow(ended, slot.tasks)
-    stop_old = not (is_followed and may_be_joined(context, ended, slot))
+    stop_old = not (is_followed and can_overlap_successor(context, ended, slot))
     if stop_old and not context.budget.allows(ended):
         return
     if not is_followed:

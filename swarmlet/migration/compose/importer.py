@@ -15,7 +15,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.requests import warn
 from swarmlet.client.terminal import one_line
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.compose.up.changes import NAMES_MAX, listed
 from swarmlet.migration.compose import transfer
 from swarmlet.migration.compose.archive import Contents
@@ -49,7 +49,7 @@ class Importer:
         except CliError as error:
             warn([str(error)], "WARNING: ")
 
-    def carry_out(self, swarm: Swarm, work: Work) -> None:
+    def carry_out(self, swarm: Swarm, work: CommandRecord) -> None:
         starts = self._last_starts()
         self._confirm()
         work.begin()

@@ -10,7 +10,7 @@ import structlog
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Overtaken
+from swarmlet.api.errors import Superseded
 from swarmlet.api.features import WORK_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.audit import AuthoredControl
@@ -192,7 +192,7 @@ async def test_a_removal_overtakes_a_command_on_the_same_stack() -> None:
         assert await pages.act("stack rm", id="shop") == (200, {"warnings": []})
 
         assert [each.state for each in view.work] == [pb.WORK_STATE_FINISHED]
-        with pytest.raises(Overtaken, match="stack rm"):
+        with pytest.raises(Superseded, match="stack rm"):
             await control.update_work(pb.UpdateWorkRequest(id=older.id))
 
 

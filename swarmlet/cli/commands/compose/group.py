@@ -123,9 +123,9 @@ def rollback(options: GlobalOptions, /, **given: Any) -> None:
 def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Remove the project's stack, or some of its services, and keep the volumes"""
     from swarmlet.cli.commands.compose.lifecycle import take_down
-    from swarmlet.client.work import Work
+    from swarmlet.client.work import CommandRecord
 
-    with Work.on_stack(options.connect(), project.name(), is_partial=bool(args)) as work:
+    with CommandRecord.on_stack(options.connect(), project.name(), is_partial=bool(args)) as work:
         take_down(work, args, given)
 
 
@@ -152,10 +152,10 @@ for _verb, (_help, _flags) in {
     @click.pass_context
     def _change_state(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
         from swarmlet.cli.commands.compose.lifecycle import change_state
-        from swarmlet.client.work import Work
+        from swarmlet.client.work import CommandRecord
 
         client = ctx.obj.connect()
-        with Work.on_stack(client, project.name(), is_partial=True) as work:
+        with CommandRecord.on_stack(client, project.name(), is_partial=True) as work:
             change_state(client, str(ctx.command.name), args, given, work)
 
 

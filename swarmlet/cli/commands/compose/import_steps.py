@@ -14,7 +14,7 @@ from swarmlet.cli.commands.compose.up import read_swarm
 from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.up.translation import Translation, translate
@@ -36,7 +36,7 @@ def import_project(
     name = application.origin.name
     application.project.findings.check()
     require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)
-    work = Work.on_stack(client, name, is_partial=True)
+    work = CommandRecord.on_stack(client, name, is_partial=True)
     translation, omissions = _translate(application, keys, read_swarm(client, name).deployed)
     chosen = client.get(pb.Node, given["node"]) if given["node"] else None
     server = OldServer(address, name)

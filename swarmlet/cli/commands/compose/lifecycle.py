@@ -31,7 +31,7 @@ from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.client.requests import stack_filter, warn
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies
 from swarmlet.compose.up.swarm.deployed import untracked_sources
@@ -46,7 +46,11 @@ from swarmlet.stack.restarts import restarted_with, with_dependents
 
 @attention.block()
 def change_state(
-    client: Client, verb: str, keys: Sequence[str], given: Mapping[str, Any], work: Work | None = None
+    client: Client,
+    verb: str,
+    keys: Sequence[str],
+    given: Mapping[str, Any],
+    work: CommandRecord | None = None,
 ) -> None:
     """Carries out "stop", "start" or "restart", in the order of the services' dependencies."""
     name, cluster = project.name(), cluster_of(client)
@@ -161,7 +165,7 @@ def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None
     fail_with(problems)
 
 
-def take_down(work: Work, keys: Sequence[str], given: Mapping[str, Any]) -> None:
+def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]) -> None:
     """Removes the project, or only these services and those that depend on them."""
     client, name, removal = work.client, project.name(), work.spec.removal
     for earlier in (each.spec.removal for each in work.left):
@@ -210,7 +214,9 @@ def take_down(work: Work, keys: Sequence[str], given: Mapping[str, Any]) -> None
         click.echo(f"Keeping {describe_paths(paths)}")
 
 
-def _remove_project(work: Work, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
+def _remove_project(
+    work: CommandRecord, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]
+) -> None:
     client, removal = work.client, work.spec.removal
     # Only the services tell which configs are outdated, and a second run may find none of them.
     used = {each.config_id for s in services for each in s.spec.task_template.container_spec.configs}

@@ -29,7 +29,7 @@ from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import stack_filter, warn
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
@@ -67,7 +67,7 @@ def deploy_project(
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
         _scale(selected, given["scale"])
         client = options.connect()
-        work = Work.on_stack(client, origin.name, is_partial=bool(keys))
+        work = CommandRecord.on_stack(client, origin.name, is_partial=bool(keys))
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
         changing = keys if keys and given["no_deps"] else [*selected]
         translated = partial(

@@ -24,7 +24,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import INTERRUPTED, CliError
 from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.client.stack_client import cluster_of, result_of
-from swarmlet.client.work import Work
+from swarmlet.client.work import CommandRecord
 from swarmlet.compose.convert import Stack
 from swarmlet.rules.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
@@ -58,7 +58,7 @@ def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[
 
 def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:
     check_dry_run_flags(given)
-    with Work.on_stack(client, name) as work:
+    with CommandRecord.on_stack(client, name) as work:
         steps = given["steps"]
         plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=given["force"]))
         if plan.stack.is_project:
@@ -75,7 +75,7 @@ def carry_out(
     given: Mapping[str, Any],
     claims: Iterable[Any] = (),
     *,
-    work: Work | None = None,
+    work: CommandRecord | None = None,
 ) -> None:
     """Shows what the plan loses, and carries it out. A command with --allow-data-loss refuses without it.
 

@@ -106,7 +106,7 @@ def stack() -> None:
 def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, ...], **given: Any) -> None:
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.cli.commands.stack.deploy import RESOLUTIONS, carry_out, plan_stack
-    from swarmlet.client.work import Work
+    from swarmlet.client.work import CommandRecord
     from swarmlet.compose.convert import convert
     from swarmlet.compose.limits import read_file
     from swarmlet.compose.project import read
@@ -131,7 +131,7 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
     finally:
         warn([*project.warnings, *_compose_hints(project, options)])
     client = options.connect()
-    with Work.on_stack(client, name) as work:
+    with CommandRecord.on_stack(client, name) as work:
         carry_out(client, *plan_stack(client, desired, given), given, work=work)
 
 
@@ -216,7 +216,7 @@ def services(
 def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout: WaitTimeout | None) -> None:
     """Remove one or more stacks"""
     from swarmlet.cli.commands.stack.remove import remove_stacks
-    from swarmlet.client.work import Work
+    from swarmlet.client.work import CommandRecord
     from swarmlet.rules.work import stack_subject
 
     names = [_stack_name(name) for name in args]
@@ -224,7 +224,9 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
     with ExitStack() as open_work:
         # Each is finished alone: the others may have been deployed again by then.
         work = {
-            name: open_work.enter_context(Work(client, stack_subject(name), words=("stack", "rm", name)))
+            name: open_work.enter_context(
+                CommandRecord(client, stack_subject(name), words=("stack", "rm", name))
+            )
             for name in dict.fromkeys(names)
         }
         remove_stacks(client, work, wait_timeout, detach=detach)

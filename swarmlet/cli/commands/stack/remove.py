@@ -19,7 +19,7 @@ from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.losses import Warnings, losses_of
 from swarmlet.client.requests import kind_of, stack_filter
 from swarmlet.client.stack_client import cluster_of, result_of
-from swarmlet.client.work import Work, is_overtaken
+from swarmlet.client.work import CommandRecord, is_superseded
 from swarmlet.convergence.results import REQUEUE_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.stop_settings import grace_period_ns
@@ -29,7 +29,7 @@ from swarmlet.util.plurals import counted
 
 def remove_stacks(
     client: Client,
-    stacks: Mapping[str, Work],
+    stacks: Mapping[str, CommandRecord],
     timeout: WaitTimeout | None,
     *,
     detach: bool,
@@ -76,7 +76,7 @@ def remove_stacks(
 
 
 def remove_services(
-    work: Work, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
+    work: CommandRecord, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
 ) -> None:
     """Removes these services of a stack, each before those that it depends on. Raises CliError."""
     client = work.client
@@ -136,7 +136,7 @@ def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
         try:
             client.remove(type(found), found.id)
         except CliError as error:
-            if is_overtaken(error):
+            if is_superseded(error):
                 raise
             click.echo(f"Failed to remove {word} {found.spec.name}: {error}", err=True)
             is_clean = False

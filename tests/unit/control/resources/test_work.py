@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Overtaken
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Superseded
 from swarmlet.api.features import WORK_LEVEL
 from swarmlet.control.resources import work as records
 from swarmlet.monitoring.problems.work import UNRECORDED_SECONDS, WorkProblems
@@ -80,7 +80,7 @@ async def test_a_write_is_refused_even_if_the_takeover_is_only_in_the_log():
         swarm.control.begin_work(newer), swarm.create("web", older), return_exceptions=True
     )
 
-    assert isinstance(refusal, Overtaken) and '"stack rm" by user:ann' in str(refusal)
+    assert isinstance(refusal, Superseded) and '"stack rm" by user:ann' in str(refusal)
     assert not swarm.view.services
     await swarm.create("without-token")
 
@@ -90,7 +90,7 @@ async def test_the_command_that_started_later_wins_whichever_begins_first():
     first, second, third = [await swarm.start() for _ in range(3)]
     await swarm.control.begin_work(second)
 
-    with pytest.raises(Overtaken):
+    with pytest.raises(Superseded):
         await swarm.control.begin_work(first)
     await swarm.control.begin_work(third)
 
@@ -134,7 +134,7 @@ async def test_a_command_with_other_arguments_takes_over_the_nodes_of_one_that_i
     await swarm.update(rival, turn="one")
 
     assert swarm.advice() == []
-    with pytest.raises(Overtaken):
+    with pytest.raises(Superseded):
         await swarm.update(sleeper, turn="one")
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.replacement import may_be_joined
+from swarmlet.manager.orchestrator.replacement import can_overlap_successor
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.project_files import FOLDER_LABEL
 from tests.unit.manager.plans.parameters import cases
@@ -243,7 +243,7 @@ def test_a_leaving_task_runs_beside_its_successor_only_if_that_does_no_harm(sett
     state = SlotState(settings, tasks)
     leaving = state["leaving"]
 
-    assert may_be_joined(state.context, leaving, state.slot(leaving.slot)) is is_joined
+    assert can_overlap_successor(state.context, leaving, state.slot(leaving.slot)) is is_joined
 
 
 NFS = {"driver_config": {"options": {"type": "nfs", "o": "addr=10.0.0.1,rw"}}}
