@@ -1,4 +1,4 @@
-"""Tells the swarm of a command that has several steps: before its first change, while it runs, at its end.
+"""Keeps the swarm's record of a multi-step command: stored before its first change, renewed, then ended.
 
     with CommandRecord(client, "stack shop") as work:
         plan = ...
@@ -29,21 +29,22 @@ from swarmlet.rules.work import RENEWAL_SECONDS, describe_work, stack_subject, u
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
 _FAREWELL_SECONDS = 3.0
-"""How long a command that has failed or was interrupted tries to say so."""
+"""How long a failed or interrupted command tries to store that state in its record."""
 
 
 class CommandRecord:
-    """Made before the command reads what it will change: of two commands, the one that was made later wins.
+    """The client's side of a command record, used as a context manager.
 
-    Leaving the block raises CliError if the command was overtaken, whatever else has happened.
+    Create it before the command reads what it will change: of two commands, the one that created this object
+    later wins. Leaving the block raises CliError if the command was superseded, whatever else has happened.
     """
 
     def __init__(
         self, client: Client, subject: str, *, is_partial: bool = False, words: Sequence[str] = ()
     ) -> None:
-        """`words` are those of the command that finishes the work, if not the typed ones."""
+        """`words` is the command line that resumes this command, if not the line that the user typed."""
         self.client = copy(client)
-        """Its changes belong to this work."""
+        """The client for the command's changes, which are refused once the command is superseded."""
         self._plain = client
         self._options, typed = _typed()
         self._words = [*(words or typed)]
@@ -64,7 +65,7 @@ class CommandRecord:
 
     @property
     def left(self) -> list[pb.Work]:
-        """What earlier runs of this kind of command have left unfinished, the last first."""
+        """The unfinished records of earlier runs of this kind of command, newest first."""
         return [each for each in unfinished(self._seen.work) if each.spec.kind == self.spec.kind]
 
     def begin(self, node_ids: Iterable[str] = (), *, is_quiet: bool = False) -> None:
@@ -83,16 +84,19 @@ class CommandRecord:
         threading.Thread(target=self._renew, daemon=True).start()
 
     def update(self, **fields: Any) -> str:
-        """Sends these fields of an UpdateWorkRequest, and returns the obstacle, if any. Raises CliError."""
+        """Sends these fields of an UpdateWorkRequest. Raises CliError.
+
+        Returns why a requested restart lease was refused, or else "".
+        """
         return self._update(self._plain, **fields)
 
     def finish(self) -> None:
-        """Notes that all changes are made. Raises CliError, at any later call too, if it was overtaken."""
+        """Marks the record finished. Raises CliError if the command was superseded, even after finishing."""
         self.update(state=pb.WORK_STATE_FINISHED)
         self._ended.set()
 
     def hand_on(self, seconds: int) -> None:
-        """Leaves the work running for another process, which has this long to take it over."""
+        """Stops renewing the record without ending it. Another process has `seconds` to take it over."""
         self._ended.set()
         self.update(lease_seconds=seconds)
         self.client.work_id = ""
@@ -110,6 +114,7 @@ class CommandRecord:
             self._ended.set()
 
     def _stop(self, error: BaseException) -> None:
+        """Marks the record failed or interrupted. Raises CliError only if the command was superseded."""
         is_left = isinstance(error, click.exceptions.Exit) and error.exit_code == INTERRUPTED
         is_interrupted = is_left or isinstance(error, KeyboardInterrupt)
         hasty = copy(self._plain)
@@ -117,7 +122,7 @@ class CommandRecord:
         try:
             self._update(hasty, state=pb.WORK_STATE_INTERRUPTED if is_interrupted else pb.WORK_STATE_FAILED)
         except CliError as refusal:
-            # Otherwise the record expires by itself.
+            # Other errors can be ignored, because the record expires by itself.
             if is_superseded(refusal):
                 raise refusal from None
         if is_interrupted and not self._ended.is_set():
@@ -132,7 +137,7 @@ class CommandRecord:
 
     def _renew(self) -> None:
         while not self._ended.wait(RENEWAL_SECONDS):
-            # The command itself meets whatever is wrong.
+            # The command's own requests will get the same error, and report it.
             with suppress(CliError):
                 self.update()
 
@@ -145,7 +150,7 @@ def importing(client: Client) -> Iterator[Client]:
         try:
             yield work.client
         except CliError:
-            # It has tried every object, and names those that no second run would bring.
+            # The import has tried every object, and a second run would not create the ones that failed.
             work.finish()
             raise
 

@@ -1,5 +1,5 @@
-"""Follows a service after a change, until it is up or never will be, and words why not.
+"""Follows a service after a change until it has converged or never will, and explains any failure.
 
-For the commands that wait, and for the dashboard. They bring the events: nothing here does I/O or changes the
-swarm. How a slot stands is in `rules.slot_tasks` and `rules.waits`, which the orchestrator reads too.
+Used by the commands that wait, and by the dashboard. Callers supply the events: nothing here does I/O or
+changes the swarm. A slot's state comes from `rules.slot_tasks` and `rules.waits`, as in the orchestrator.
 """

@@ -1,13 +1,13 @@
 """Decides whether a service has converged or never will, for every command or page that waits.
 
-Free of I/O. Pass what the Watch stream brings to `Convergence.take`, then call `evaluate`. A service
+Free of I/O. Pass the events of the Watch stream to `Convergence.take`, then call `evaluate`. A service
 has converged when each of its tasks
 
 - has run for the monitoring time (`--update-monitor`, 5 s), which is also how Docker tells a
   service from a command that fails after a moment, or
 - has exited with 0, and the restart policy, or the job, starts no other task after it;
 
-or when it has no tasks: 0 replicas, once the last has ended, or a global service without a node. It has
+or when it has no tasks: 0 replicas and all tasks ended, or a global service without an eligible node. It has
 failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
 has made no progress for as long as the user's `WaitTimeout` lasts. Waiting also ends where an update is
 held at its canaries, and does not include replicas that had no node before the command.
@@ -172,7 +172,7 @@ class Convergence:
             # Commands do not wait for scheduled runs.
             return ConvergenceStatus(service, {}, 0, is_over=service.job_status.HasField("next_run"))
         if service.HasField("job_status") and not service.job_status.HasField("last_execution"):
-            # It lost its schedule before the first run, and nothing starts one.
+            # The job's schedule was removed before its first run, so no run will start.
             return ConvergenceStatus(service, {}, 0, is_over=True)
         # A command that finds the update stopped, such as `scale`, waits for the tasks of both revisions.
         status = self._compute_status(
@@ -202,7 +202,7 @@ class Convergence:
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
         """Evaluates a service whose pre_start steps are running.
 
-        The leader limits the time of each step. Raises NotConverged if the user allows less.
+        The leader limits the time of each step. Raises NotConverged if the user's timeout expires first.
         """
         step = service.update_status.message if service.gate.step_task_id else ""
         if step != self._step:
@@ -334,7 +334,7 @@ class Convergence:
         """Sets how long the slot's task has run and must still run, or notes that it has yet to start."""
         task = slot.task
         if is_running(task):
-            # A finished rollout has already watched the tasks that it leaves.
+            # A finished rollout has already monitored its tasks.
             is_watched = self._has_rolled and service.update_status.state not in ROLLING and not failed
             slot.running_seconds = self._running_seconds(task, now)
             slot.left_seconds = 0 if is_watched else max(0.0, monitor_of(service) - slot.running_seconds)
@@ -343,7 +343,7 @@ class Convergence:
 
     def _set_trouble(self, slot: Slot, failed: list[pb.Task]) -> None:
         """Sets `slot.trouble`, and adds the node to `slot.name` if that node caused the last failure."""
-        # While a task waits for a dependency, that says more than how the last one ended.
+        # Waiting for a dependency explains the slot's state better than its last failure does.
         last_failed = None if awaited_service_of(slot.task) else max(failed, key=age_order, default=None)
         slot.trouble = _describe_problem(slot, last_failed)
         slot.name = name_with_node(slot.name, last_failed, lambda node_id: self._nodes().get(node_id))
@@ -422,7 +422,7 @@ class Convergence:
             return ""
         tasks, version = self._tasks.values(), status.service.spec_version.index
         earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
-        # An update that completes has taken no slot's node away. Without one, only an outage is an excuse.
+        # A completed update has cost no slot its node. Without an update, only a Down node excuses a slot.
         excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
         if not unsettled.keys() <= excused - {slot_of(task) for task in tasks if is_running(task)}:
             return ""
@@ -469,7 +469,7 @@ class Convergence:
         wait = status.service.budget_wait
         if not wait.is_stalled:
             if wait.reason != self._awaited:
-                # In a group, the progress is that of other services.
+                # In a budget group, other services' progress changes the reason, and restarts the timeout.
                 self._awaited, self._progress_at = wait.reason, now
             self._stalled_since = None
         elif self._stalled_since is None:
@@ -486,7 +486,7 @@ class Convergence:
             if not slot.is_settled
         ]
         if wait.reason:
-            # A task that is only prepared has no fault of its own.
+            # Blame the disruption budget, not the tasks that are prepared and only wait for it.
             slow = [*pairs, (f"service {self.name}", describe_wait(wait))]
         reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
         can_go_back = self._is_changed and status.service.HasField("previous_spec")

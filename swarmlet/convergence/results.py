@@ -54,7 +54,7 @@ class Slot:
     left_seconds: float = 0
     """How long a running task must keep running to count as stable."""
     slow_step: str = ""
-    """Its state and what it waits for, if there is no progress, but no error either."""
+    """The task's state and what it waits for, if there is no progress, but no error either."""
 
     @property
     def is_done(self) -> bool:
@@ -72,15 +72,15 @@ class ConvergenceStatus:
     note: str = ""
     """Why there is nothing to wait for."""
     stopping: Sequence[pb.Task] = ()
-    """Of a service with 0 replicas: the tasks that have not ended yet."""
+    """The tasks that have not ended yet, if the service has 0 replicas."""
     has_stopped_tasks: bool = False
-    """Whether there have been such tasks."""
+    """Whether `stopping` has had any tasks during this wait."""
     unpublished: str = ""
     """Which published ports do not answer yet, although all tasks run."""
     unplaced: str = ""
     """The slots that had no node before the command and have none now, with the reason."""
     gate: str = ""
-    """What holds the update back: a pre_start step at work, or what the user has to decide."""
+    """What holds the update back: a running pre_start step, or a decision that the user has to make."""
     is_before_start: bool = False
     """Whether no task may get the new revision yet."""
     troubles: Mapping[str, Sequence[str]] = field(default_factory=dict)

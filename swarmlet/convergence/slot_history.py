@@ -28,13 +28,13 @@ class SlotHistory:
     """The last task that was seen running beyond the monitor time."""
     steady_seconds: float = 0
     crashed_after_seconds: float = 0
-    """How long such a task had run when it crashed."""
+    """How long the last steady task had run when it crashed."""
     forgiven: set[str] = field(default_factory=set)
     """The ids of the tasks that failed before a later task was steady."""
 
     def unresolved_failures(self, slot_tasks: SlotTasks) -> list[pb.Task]:
         """Returns the slot's failed tasks, except those after which another task has run well."""
-        # A task that ran until it was stopped, as for a volume's move, has ended the failures before it.
+        # Ignore failures older than a task that ran until it was shut down, for example to move a volume.
         stopped = [
             age_order(task)
             for task in slot_tasks.tasks

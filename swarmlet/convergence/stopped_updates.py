@@ -1,4 +1,4 @@
-"""What a waiting command says of an update that is held or paused. Pure."""
+"""The messages of a waiting command for an update that is held or paused. Pure."""
 
 from __future__ import annotations
 

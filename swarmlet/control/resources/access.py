@@ -94,7 +94,7 @@ _NOBODYS: Final = frozenset(
         "remove_access_token",
         # It uses services' registry logins.
         "resolve_images",
-        # Only a daemon knows that it has made one.
+        # Only a daemon knows that it has made a backup.
         "record_backup",
     }
 )
@@ -129,7 +129,7 @@ def author_of(access: pb.AccessToken) -> pb.Author:
 def require_operator(access: pb.AccessToken) -> None:
     """Raises PermissionDenied unless the role is operator.
 
-    For changes that do not begin with a call of control.
+    Use it for changes that do not begin with a call of the control API.
     """
     if access.role != pb.ACCESS_ROLE_OPERATOR:
         raise _refusal(access, "an operator")

@@ -103,7 +103,7 @@ def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster
     """Checks the router's new settings, and stores the login for its image. Raises SwarmletError."""
     old, new = current.spec.router, changed.spec.router
     if new.keep_paths and not old.keep_paths:
-        # Their routers would pass /api/../admin on to the tasks of /api.
+        # Routers on older nodes would pass /api/../admin on to the tasks of /api.
         for node in view.nodes:
             if not why_no_routes(node) and node.description.feature_level < ROUTE_TRAFFIC_LEVEL:
                 raise FailedPrecondition(
@@ -119,7 +119,7 @@ def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster
 def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
     """Sets the URL for notifications.
 
-    Another URL is told of all present problems. Raises SwarmletError, never with the URL.
+    A new URL is notified of all current problems. Raises SwarmletError, whose text never contains the URL.
     """
     if url == cluster.notifications.url:
         return
@@ -175,7 +175,7 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
 def validate_cluster_changes(spec: pb.ClusterSpec, before: pb.ClusterSpec) -> None:
     """Raises InvalidArgument for an invalid setting that `before` does not have.
 
-    What earlier versions have stored may stay, so that other updates work.
+    Invalid settings that earlier versions have stored may stay, so that other updates work.
     """
     if spec.ca_config.external_cas and spec.ca_config.external_cas != before.ca_config.external_cas:
         raise InvalidArgument(

@@ -11,7 +11,7 @@ from swarmlet.registry.pinning import PinnedImage, pin_each
 from swarmlet.registry.reference import have_same_registry, with_tag
 
 TIMEOUT_SECONDS: Final = 10.0
-"""Less than a client waits for one attempt."""
+"""Shorter than the client's timeout for one attempt."""
 
 
 class Images(ControlBase):

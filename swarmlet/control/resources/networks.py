@@ -1,7 +1,6 @@
 """Networks: created, listed, shown and removed. The allocator assigns their subnets and addresses.
 
-The rules and their words are SwarmKit's (manager/controlapi/network.go) and the Docker
-Engine's.
+The rules and error messages follow SwarmKit (manager/controlapi/network.go) and the Docker Engine.
 """
 
 from __future__ import annotations

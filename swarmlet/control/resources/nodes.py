@@ -69,7 +69,7 @@ class Nodes(ControlBase):
         try:
             node = self._find_node(self.store.view, requested_for.id)
         except NotFound:
-            # It was removed after the update, or before this call was repeated: the update was done.
+            # The update succeeded, but the node was removed afterwards, possibly before this retry.
             node = requested_for
         warnings = [warning, *left_behind] if warning else left_behind
         return pb.UpdateNodeResponse(node=self._shown(node), index=index, warnings=warnings)
@@ -97,8 +97,8 @@ class Nodes(ControlBase):
         """
         managers = {candidate.id for candidate in view.nodes if candidate.spec.role == pb.NODE_ROLE_MANAGER}
         members = {member.node_id for member in self.consensus.members}
-        # Without members that are demoted already, since they lose their votes, and promoted nodes that have
-        # not joined, since they may never do.
+        # Leave out demoted members, which will lose their votes, and promoted nodes that have not joined Raft
+        # yet, which may never join.
         staying = frozenset(members & managers) - {node.id}
         if len(managers) == 1 or (node.id in members and not staying):
             raise FailedPrecondition("attempting to demote the last manager of the swarm")

@@ -1,4 +1,4 @@
-"""What only a manager can tell about specs that are not stored yet. Nothing is changed."""
+"""Dry runs: the checks of proposed specs that only a manager can make. Nothing is changed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarmlet.store.tables import Tables
 PlacementTrial = Callable[
     [Tables, pb.PreviewServicesRequest, datetime], Awaitable[Mapping[str, Sequence[pb.UnplacedTasks]]]
 ]
-"""The scheduler's: by the names of the services that it has tried, the tasks that found no node."""
+"""A dry run of the scheduler. Maps the name of each service that it tried to the tasks that found no node."""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)

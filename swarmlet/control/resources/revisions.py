@@ -1,4 +1,4 @@
-"""The revisions of a service: which changes make one, and what going back to one means."""
+"""The revisions of a service: which changes create one, and which spec a rollback restores."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Revisions(ControlBase):
 def revisions_of(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
     """Returns the service's revisions, oldest first.
 
-    A service from before the history began has its previous and its present spec.
+    For a service without a stored history, they are built from its previous and current spec.
     """
     return view.history.revisions_of(service.id) or _initial_revisions(view, service)
 
@@ -53,7 +53,7 @@ def new_revisions(
     `request` is the API request that stores the service, if any.
     """
     old = view.services.get(service.id)
-    # Stored at the first chance: even scaling overwrites the previous spec.
+    # Store the initial revisions at the first write, because even scaling overwrites the previous spec.
     added = [] if old is None or view.history.has_revisions(old.id) else _initial_revisions(view, old)
     if old is not None and is_same_revision(old.spec, service.spec):
         return added
@@ -90,7 +90,7 @@ def new_revisions(
 def number_before(revision: pb.ServiceRevision) -> int:
     """Returns the number of the revision that a rollback of this one restores; 0 for the first.
 
-    Releases that never completed are skipped.
+    Revisions whose update never completed are skipped.
     """
     return revision.last_good_number or revision.number - 1
 
@@ -121,7 +121,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     scale_like(spec.mode, service.spec.mode)
     container, present = spec.task_template.container_spec, service.spec.task_template.container_spec
     if present.pull_auth and have_same_registry(container.image, present.image):
-        # The revision's own may have expired.
+        # The revision's registry login may have expired.
         container.pull_auth = present.pull_auth
     return spec
 
@@ -129,9 +129,9 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
 def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
     """Returns a copy of an earlier spec for a rollback, which keeps the present backups and budget.
 
-    If the backup settings do not fit the earlier spec, as when that has no volume, it keeps its own. An
-    imported service does not begin to wait again for a host that has moved, and one that writes to a path
-    does not begin to start first again.
+    The earlier spec keeps its own backup settings if the present ones are invalid for it, as when it has no
+    volume. Two settings are not restored: the constraint by which an imported service waited for a host that
+    has since migrated, and start-first for a service that writes to a host path.
     """
     earlier = deepcopy(earlier)
     keep_stop_first(earlier, present)
@@ -206,7 +206,7 @@ def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevi
     newest.is_rollback = status.state in ROLLED_BACK
     newest.created_at.CopyFrom(status.started_at if status.HasField("started_at") else service.updated_at)
     if service.spec_version.index <= 1 + service.HasField("previous_spec"):
-        # No spec was lost.
+        # The oldest known spec is the one with which the service was created.
         revisions[0].created_at.CopyFrom(service.created_at)
     return revisions
 

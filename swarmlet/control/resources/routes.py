@@ -149,7 +149,7 @@ def _router_status(view: Tables) -> pb.ListRoutesResponse:
         tasks = view.tasks.find("slot", (router.id, 0, node.id)) if router is not None else []
         if any(map(taskstate.is_running, tasks)):
             continue
-        # The newest may be waiting to replace one that has failed.
+        # Check two tasks, because the newest may be waiting to replace a failed task.
         latest = sorted(tasks, key=lambda task: -task.created_at.ToNanoseconds())[:2]
         error = next((task.status.err for task in latest if task.status.err), "")
         status.is_starting |= not error

@@ -208,7 +208,7 @@ def _change(
     elif has_new_data and STACK_LABEL in found.spec.labels:
         latest.changed_outside_stack = True
     if _content(latest) != _content(found):
-        # Both are written at once, and each may be nearly as large as a transaction.
+        # The old and new versions are written together, and each may be nearly as large as a transaction.
         transaction.bytes_max = 2 * TRANSACTION_BYTES_MAX
         with transaction.edit(found) as replaced:
             replaced.replaced_by = latest.id = new_id
@@ -247,8 +247,8 @@ def _is_deferred(
     """Whether the caller updates the service itself, together with the rest of its spec."""
     if service.id in request.deferred_service_ids:
         return True
-    # Docker's client and earlier versions name none, but update the stack's services next. The stack
-    # editor of an earlier manager does not.
+    # Docker's client and earlier Swarmlet versions list no deferred services, but update the stack's services
+    # next. The stack editor of an older manager does not update them, hence the feature level check.
     stack = request.spec.labels.get(STACK_LABEL)
     is_own = request.from_stack and stack is not None and service.spec.labels.get(STACK_LABEL) == stack
     return is_own and view.feature_level >= DEFERRED_DATA_LEVEL

@@ -189,7 +189,7 @@ class Services(ControlBase):
         try:
             service = find_named(self.store.view.services, requested_for.id)
         except NotFound:
-            # It was removed after the update, or before this call was repeated: the update was done.
+            # The update succeeded, but the service was removed afterwards, possibly before this retry.
             service = requested_for
         warnings = [*lost, *self._warnings(service.spec, requested_for.spec)]
         if not is_rollback:
@@ -330,8 +330,8 @@ def _first_status(spec: pb.ServiceSpec, now: datetime) -> pb.JobStatus:
 def _update_runs(job: pb.Service, now: datetime) -> None:
     """Begins a new run of an updated job, in place of the present one.
 
-    The run of a scheduled job goes on, even if the update only removes the schedule: tasks started from now
-    on follow the new spec. Only --force makes it run now.
+    A scheduled job's current run continues, even if the update only removes the schedule: tasks started from
+    now on follow the new spec. Only --force begins a new run of such a job at once.
     """
     before, after = schedule_of(job.previous_spec.mode), schedule_of(job.spec.mode)
     if before != after:

@@ -22,7 +22,7 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
     unpinned = _unpinned_warning(view, spec, before)
     warnings = [
         unpinned,
-        # The first one names the setting too. For a service that exists, a second writer is a loss.
+        # `unpinned` suggests --single-writer too. An existing service's second writer is reported as a loss.
         "" if unpinned or before is not None else second_writer_warning(spec, None, view.nodes),
         _idle_setting_warning(spec, before),
         _unnamed_warning(spec, before),

@@ -218,7 +218,7 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
     for copy in unmarked:
         copy.is_current = copy.exists and (copy.HasField("claim") or has_superseded_all)
     for task in view.tasks.find("local_volume", name):
-        # A task without a node waits for the claimed one.
+        # An unassigned task waits for the node that has the claim.
         places = [task.node_id] if task.node_id else claims
         for user in filter(None, map(copies.get, places)):
             if (is_occupying(task) or is_desired(task)) and task.service_name not in user.services:

@@ -114,7 +114,7 @@ async def call_as_hook(
 
     Without `is_push`, only checks that the webhook exists.
     """
-    # From this manager's own state, so that guesses cost the leader nothing.
+    # Read this manager's own state, so that guessed URLs cost the leader nothing.
     request = pb.ListWebhooksRequest(digest=digest)
     known = (await control_for(CallOptions(may_be_stale=True)).list_webhooks(request)).webhooks
     if not known or not digest:

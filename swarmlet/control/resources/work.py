@@ -1,7 +1,7 @@
-"""Records of work that has several steps, and the fence that stops a command which was overtaken.
+"""Records of multi-step commands, and the fencing that stops a superseded command.
 
-A subject, such as a stack, has one record: that of the last command. The record stays when the work is
-finished, so that an older command that wakes up later learns who has overtaken it.
+A subject, such as a stack, has one record, which belongs to the latest command. The record stays after that
+command has finished, so that an older command that resumes later learns which command superseded it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RECORDS_MAX: Final = 500
 SPEC_BYTES_MAX: Final = 128 << 10
 LEASE_SECONDS_MAX: Final = 600
 _SUBJECT_LENGTH: Final = 12
-"""An id begins with a digest of its subject, by which its successor is found."""
+"""A record's id begins with this many characters of its subject's digest, so its successor can be found."""
 
 
 class CommandRecords(ControlBase):
@@ -65,7 +65,7 @@ class CommandRecords(ControlBase):
                     response.overtaken.CopyFrom(left[0])
                     work.displaced.CopyFrom(min(left, key=lambda record: record.spec.is_partial))
                     work.displaced.ClearField("displaced")
-                    # Its node may be restarting.
+                    # Inherit the restart lease, because the superseded command's node may be restarting.
                     work.turn = former.turn if self._has_restart_lease(former) else ""
             transaction.create(work)
 
@@ -138,7 +138,7 @@ class CommandRecords(ControlBase):
 def fence(transaction: Transaction, entry: pb.Transaction, work_id: str) -> None:
     """Adds a versioned write of the command record to the Raft entry, to fence off a superseded command.
 
-    The entry is then refused even if a takeover is already in the log, but not yet applied. Raises Superseded.
+    The entry is then refused even if a takeover is in the log, but not yet applied. Raises Superseded.
     """
     work = deepcopy(_current(transaction.view, work_id))
     work.has_changes = True
@@ -178,7 +178,7 @@ def _set_state(work: pb.Work, state: pb.WorkState.ValueType) -> None:
 def _make_room(transaction: Transaction) -> None:
     """Deletes the oldest command record if the table is full, a finished one if possible.
 
-    So no number of dead commands blocks a new command.
+    Records of dead commands therefore never block a new command.
     """
     records = transaction.view.work
     if len(records) >= RECORDS_MAX:

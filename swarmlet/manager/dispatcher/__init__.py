@@ -4,6 +4,6 @@
 swarms, `transports.stream` connect it to the network. It writes only what agents report, and which nodes are
 down: the controllers decide what should run.
 
-`session` sends what concerns one node, and `statuses` stores what it reports. `liveness` marks it Down, and
-`draining` holds a task's stop back until all nodes have confirmed that they send it nothing more.
+`session` sends one node its assignments, `statuses` stores the node's reports, and `liveness` marks it Down.
+`draining` delays a task's shutdown until all nodes have confirmed that they send the task no new connections.
 """

@@ -1,8 +1,9 @@
-"""Tells a node that has moved from a copy of its server, such as a machine booted from a snapshot.
+"""Distinguishes a node with a new address from a copy of its server, such as one booted from a snapshot.
 
-Both have the node's certificate, and call from another address than the stored one. Such a caller waits. If
-the node stays silent meanwhile, the caller takes its place. If the node goes on talking, the caller is a
-copy: that is stored in `Node.copies`, so that every leader refuses it, also while the original is off.
+Both have the node's certificate, and connect from an address other than the stored one. Such a caller has to
+wait. If the node misses its heartbeats meanwhile, the caller is accepted as the node. If the heartbeats
+continue, the caller is a copy. It is stored in `Node.copies`, so that every leader refuses it, even while the
+original is off.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from swarmlet.store.store import Store, Transaction
 from swarmlet.transport.addresses import host_of
 
 COPIES_MAX = 8
-"""Stored for one node."""
+"""The most copies that are stored for one node."""
 FORGET_SECONDS = 4 * REPORT_SECONDS
-"""After a caller's last attempt."""
+"""How long a caller is remembered after its last connection attempt."""
 ABSENT_SECONDS = 15.0
-"""The wait for a node that restarts, or can run no tasks and repeats its reason only every 10 s."""
+"""A caller's minimum wait if the node is restarting, or is not ready and so reports only every 10 s."""
 _LOOPBACK = ("127.0.0.1", "::1")
 
 log = structlog.get_logger(__name__)
@@ -37,7 +38,7 @@ log = structlog.get_logger(__name__)
 def caller_of(first: pb.AgentMessage, peer_address: str) -> pb.NodeCaller:
     """Returns the address and boot id of a first message's sender.
 
-    `source_addr` is empty unless it tells more than `addr`.
+    `source_addr` is empty if the peer's address is `addr` or a loopback address.
     """
     sender = getattr(first, str(first.WhichOneof("message")))
     address = sender.address or peer_address
@@ -66,7 +67,7 @@ class Copies:
             wait.node_heard_at = self.liveness.time()
 
     async def refuse_known(self, node_id: str, caller: pb.NodeCaller, *, is_copy: bool) -> None:
-        """Raises AlreadyExists for a stored copy, and for one that has found out itself (`is_copy`)."""
+        """Raises AlreadyExists for a stored copy, and for a caller that reports being a copy (`is_copy`)."""
         node = self.store.view.nodes.get(node_id)
         if node is not None and (is_copy or any(copy.boot_id == caller.boot_id for copy in node.copies)):
             self._wait_of(node_id, caller)
@@ -82,7 +83,7 @@ class Copies:
             wait = self._wait_of(node_id, caller)
             is_absent = restart_grace_seconds(node) or not is_silent(node)
             seconds = max(self.liveness.grace_seconds, ABSENT_SECONDS if is_absent else 0)
-            # Not sooner: what a daemon said before its end may still be on its way.
+            # Earlier heartbeats prove nothing: a stopped daemon's last messages may still be in flight.
             if wait.node_heard_at > wait.since + seconds and caller.boot_id:
                 await self._refuse(node, caller)
             if wait.called_at < max(wait.node_heard_at + seconds, self.liveness.first_deadline):
@@ -114,9 +115,9 @@ class Copies:
         if not caller.boot_id and caller.addr in (status.caller.source_addr, *_LOOPBACK):
             # An older agent that is not ready names no address.
             return True
-        # The managers have checked the new address of one of them already.
+        # If the node is a manager, the managers have already verified its new address.
         voting = (host_of(manager.address) for manager in self.managers() if manager.node_id == node.id)
-        # A copy may advertise the original's address, if a user has named that.
+        # A copy may advertise the original's address, if a user has configured that address explicitly.
         is_same_host = caller.source_addr in ("", status.caller.source_addr)
         is_same_daemon = bool(caller.boot_id) and caller.boot_id == status.caller.boot_id
         return (caller.addr == status.addr or caller.addr in voting) and (is_same_host or is_same_daemon)

@@ -54,7 +54,7 @@ from swarmlet.util.histogram import Histogram
 NODES_AT_A_TIME = 100
 TASKS_AT_A_TIME = 1_000
 SERVICES_AT_A_TIME = 5
-"""Computed in a turn of the event loop when this manager begins to lead."""
+"""Batch sizes per event loop iteration, for building the tables when this manager begins to lead."""
 OPENED_AT_A_TIME = 64
 """How many sessions begin at the same time: under a new leader, all nodes wait for the same barrier."""
 
@@ -74,7 +74,7 @@ class Dispatcher:
         barrier: Callable[[], Awaitable[None]],
         generation: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`managers` gives those that agents may connect to, `generation` that of the managers' group.
+        """`managers` returns the managers for agents to connect to, `generation` the Raft group's generation.
 
         `barrier` is `Consensus.barrier`: no session begins before it has returned.
         """
@@ -89,7 +89,7 @@ class Dispatcher:
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
         self.transport = pb.SESSION_TRANSPORT_GRPC
-        """What agents are asked to use while this manager leads."""
+        """The transport that agents should use while this manager leads."""
         self._now = now
         self._rng = rng
         self._managers = managers
@@ -135,7 +135,7 @@ class Dispatcher:
 
     @property
     def is_large(self) -> bool:
-        """Whether the swarm is large enough for relays. Every manager knows that."""
+        """Whether the swarm is large enough for relays. Valid on followers too."""
         return len(self.store.view.nodes) >= transport_switch.LARGE_NODES_MIN
 
     async def begun(self) -> None:
@@ -156,7 +156,7 @@ class Dispatcher:
     async def _begin(self) -> None:
         """Builds the endpoint and address tables for a new leader, and starts to accept sessions.
 
-        What agents were sent before is unknown, so all of it counts as sent now.
+        What the previous leader sent is unknown, so running tasks that are not active drain again from now.
         """
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
@@ -264,7 +264,7 @@ class Dispatcher:
             session = self.sessions.get(node_id)
             if session is not None:
                 session.tasks_changed(task_ids)
-        # Sessions send their messages later: a task that leaves the table is held before its agent is told.
+        # Sessions send later, so a task that leaves the table is draining before its shutdown could be sent.
         self.draining.begin(left, self.table.revision)
 
     def _node_changed(self, node: pb.Node, change: ObjectChange) -> list[str]:
@@ -304,7 +304,7 @@ class Dispatcher:
         if node is not None and node.status.state != pb.NODE_STATE_DOWN:
             return
         self.draining.gone(node_id)
-        # Another leader may have marked it DOWN in between, unnoticed: a new session makes it READY again.
+        # Another leader may have marked the node DOWN unnoticed. A new session makes it READY again.
         if node is None:
             self._liveness.removed(node_id)
             self.usage.note(node_id, (), self._now())
@@ -363,7 +363,7 @@ class Dispatcher:
         return rotation.trusted_roots_pem(cluster.root_ca), rotation.issuer_public_key(cluster.root_ca)
 
     def _send_terms(self) -> None:
-        """Tells the agents of a new heartbeat period or transport, and what a root rotation needs."""
+        """Notifies the agents if the heartbeat period, transport, trusted roots or issuer has changed."""
         period_seconds = self._period_seconds()
         self.transport = transport_switch.transport_for(len(self.store.view.nodes), self.transport)
         terms = period_seconds, self._trust(), self.transport
@@ -397,7 +397,7 @@ class Dispatcher:
         if is_wanted and not task.evicted:
             return task.desired_state
         if task.may_return and not taskstate.is_terminal(task.status.state):
-            # It goes on if it runs, but must not start before `manager.returning_tasks` has decided.
+            # A started task continues. Others must not start before `manager.returning_tasks` has decided.
             has_started = task.status.state >= pb.TASK_STATE_STARTING
             return pb.TASK_STATE_RUNNING if has_started else pb.TASK_STATE_READY
         if task.id in self.draining or self.table.is_active(task):
@@ -444,11 +444,11 @@ class Dispatcher:
         caller = caller_of(first, peer_address)
         validation.check_hello(pb.Hello(address=caller.addr, boot_id=caller.boot_id))
         validation.check_description(first.hello.description)
-        # First: the calls of a copy must not keep a dead node from going Down.
+        # Check this first: a copy's connection attempts must not keep a dead node from going Down.
         await self._copies.refuse_known(node_id, caller, is_copy=first.HasField("copy"))
         with self._liveness.answering(node_id):
-            # A leader that was replaced without noticing has an old state. By that, it might call the node
-            # unknown, or have it remove tasks that it was given since.
+            # A deposed leader has stale state, and may not know it. Without the barrier, it might reject the
+            # node as unknown, or make the node remove tasks that a newer leader has assigned.
             await self._barrier()
             if not self.store.view.nodes:
                 # The first manager's agent can call while the write that creates its swarm is being synced.

@@ -1,9 +1,8 @@
 """Connection draining: a task leaves the load balancers of all nodes before it is stopped.
 
-It drains from when the endpoint table says that it takes no new connections, until every READY node has
-confirmed that, connected or not: a node without a session returns or becomes DOWN. A node that was
-told, but does not confirm within 10 s, is slow. This is logged, and tasks no longer wait for that node until
-it has caught up.
+A task drains from when the endpoint table gives it no new connections until every READY node has confirmed
+that change. Nodes without a session count too: they either reconnect or become DOWN. A node that was sent the
+change, but does not confirm within 10 s, is logged as slow, and tasks do not wait for it until it catches up.
 """
 
 from __future__ import annotations
@@ -19,25 +18,25 @@ from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.store.store import Store
 
 NODE_SECONDS = 10.0
-"""How long a node that has been told may take. Normally milliseconds, up to 1.5 s while connections end."""
+"""How long a node may take to confirm: normally milliseconds, up to 1.5 s while connections end."""
 _POLLS = 10
-"""How often, in that time, the leader looks which nodes have not confirmed yet."""
+"""How many times within NODE_SECONDS the leader checks which nodes have not confirmed yet."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(eq=False)
 class _DrainBatch:
-    """Tasks that have left the table together, and the nodes that may still send them something."""
+    """Tasks that have left the table together, and the nodes that may still send them connections."""
 
     revision: int
     tasks: set[str]
     nodes: dict[str, float | None] = field(default_factory=dict)
-    """With the time at which each was first known to have been told; None: not yet."""
+    """Maps each node to when a poll first found that it was sent the change; None until then."""
 
 
 class DrainingTasks:
-    """The tasks that must not yet learn that they are to stop."""
+    """The tasks whose shutdown is withheld from their agents until they have left all balancers."""
 
     def __init__(self, store: Store, sessions: Sessions) -> None:
         self._store = store
@@ -46,17 +45,16 @@ class DrainingTasks:
         self._batches: list[_DrainBatch] = []
         self._looking: asyncio.TimerHandle | None = None
         self.slow_nodes: dict[str, int] = {}
-        """Those that have not confirmed a change in time, with the revision that each has to confirm to be
-        waited for again."""
+        """Maps each slow node to the revision that it must confirm before tasks wait for it again."""
 
     def __contains__(self, task_id: str) -> bool:
         return task_id in self._tasks
 
     def begin(self, task_ids: Iterable[str], revision: int) -> None:
-        """Begins to drain tasks that have left the table by `revision`. All sessions must know that.
+        """Begins to drain tasks that have left the table by `revision`. Notify the sessions of it first.
 
-        Call it even if the tasks are not to stop yet, or cannot be told to: those of a removed service stop a
-        moment later, and a node that is down may come back while others still send connections to it.
+        Call it even if the tasks are not to stop yet, or their node is unreachable: a removed service's tasks
+        stop a moment later, and a Down node may return while other nodes still send connections to it.
         """
         tasks = filter(None, map(self._store.view.tasks.get, task_ids))
         left = {task.id for task in tasks if task.status.state == pb.TASK_STATE_RUNNING}
@@ -72,7 +70,7 @@ class DrainingTasks:
     def _unconfirmed(self, revision: int) -> Iterator[str]:
         """Yields the READY nodes that have not applied their part of the table's `revision`.
 
-        Without those that are slow.
+        Slow nodes are left out.
         """
         for node in self._store.view.nodes:
             if node.status.state == pb.NODE_STATE_READY and node.id not in self.slow_nodes:
@@ -145,7 +143,7 @@ class DrainingTasks:
 
     def _call_slow(self, node_id: str, revision: int) -> None:
         """Marks the node as slow: no task waits for it until it has confirmed `revision`."""
-        # It may send requests to tasks that have stopped: users who miss some should find out why.
+        # The node may send requests to stopped tasks. The log lets users find out why those requests failed.
         log.warning(
             "node has not confirmed a network change in time; tasks now stop without waiting for it",
             node=node_id,

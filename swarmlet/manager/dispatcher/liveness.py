@@ -1,9 +1,9 @@
 """Failure detection: marks a node Down after its heartbeat timeout, and Ready when heartbeats resume.
 
 Owned by the dispatcher, which reports every message from a node; writes `Node.status`. Only the leader runs
-it. When a manager begins to lead, every node has the full grace period to come back. A node that
-has announced the restart of its daemon gets the time that it asked for, from every leader anew. When most
-nodes fall silent together, the leader suspects its own link, and gives them all more time.
+it. When a manager begins to lead, every node has the full grace period to reconnect. A node that has
+announced the restart of its daemon gets the time that it requested, anew from each leader. When most nodes
+miss heartbeats together, the leader suspects its own link, and extends their deadlines.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ RETURN_SECONDS = 0.002
 """Added to the grace period, for each node of the cluster, when a new leader begins: all nodes return at
 once, and it handles them one by one."""
 AFTER_RESTART_SECONDS = 10.0
-"""The least grace period when a manager restarts: nodes that found no leader try less often."""
+"""The minimum grace period when a manager restarts: nodes that found no leader retry less often."""
 MOST_SILENT_SECONDS = 30.0
-"""The least grace period when most nodes are silent: one link fails far more often than many servers."""
+"""The minimum grace period when most nodes miss heartbeats: a link fails far more often than many servers."""
 GAPS_MAX = 10
-"""Stored for one node."""
+"""How many past periods of missed heartbeats are stored for one node."""
 READING_SECONDS = 0.001
 RETRY_SECONDS = 0.5
 REASON_LENGTH_MAX = 1_000
-"""Of the reason that a node gives for not being ready."""
+"""The length to which a node's reason for not being ready is truncated."""
 CERTIFICATES_SECONDS = 30.0
 _IDLE_SECONDS = 3600.0
 POLL_SECONDS = 0.05
@@ -55,7 +55,7 @@ log = structlog.get_logger(__name__)
 
 
 class Liveness:
-    """Deadlines per node. Time in which this manager did not listen does not count."""
+    """Tracks each node's heartbeat deadline. Time in which the event loop was stalled does not count."""
 
     def __init__(
         self, store: Store, *, now: Callable[[], datetime], period_seconds: Callable[[], float]
@@ -70,19 +70,19 @@ class Liveness:
         self._heard: set[str] = set()
         """Nodes that have given a sign of life since this manager began to lead."""
         self._reports_due: dict[str, float] = {}
-        """For the nodes that have registered since then: when the stored states of their tasks are theirs."""
+        """Maps each node that registered with this leader to when its stored task states count as current."""
         self._suspects_own_link = False
         self._excused: dict[str, datetime] = {}
-        """Nodes that have more time because most were silent, with the time of their last heartbeat."""
+        """The last heartbeat of each node whose deadline was extended because most nodes missed theirs."""
         self._gaps: dict[str, pb.NodeGap] = {}
-        """Of the nodes that came back within that time, until their next registration stores it."""
+        """The outages of nodes that returned within an extended deadline, for `register` to store."""
         self._answering: Counter[str] = Counter()
         # A node must not be marked DOWN and READY at the same time.
         self._locks = Locks()
         self._wake = asyncio.Event()
         self.time = self._clock.time
         self.first_deadline = 0.0
-        """Until when nodes may take to find this leader."""
+        """The deadline for nodes to connect to this leader for the first time."""
 
     @property
     def grace_seconds(self) -> float:
@@ -170,7 +170,7 @@ class Liveness:
             raise unknown_node(node_id)
         self.record_heartbeat(node_id, period_seconds)
         async with self._locks[node_id]:
-            # Again: it may have been marked DOWN meanwhile, and a node that is DOWN has no deadline.
+            # Record it again: the node may have been marked DOWN meanwhile, which removes its deadline.
             self.record_heartbeat(node_id, period_seconds)
             if hello.has_reported_all or not self._store.view.tasks.count("node", node_id):
                 self._reports_due.setdefault(node_id, self._clock.time())
@@ -178,7 +178,7 @@ class Liveness:
                 self._reports_due[node_id] = self._clock.time() + REPORT_DELAY.total_seconds()
             gap = self._gaps.pop(node_id, None)
             as_ready = functools.partial(_as_ready, hello=hello, caller=caller, gap=gap, now=self._now())
-            # Hardly any node comes back changed, and under a new leader all come back at once.
+            # Avoid needless writes: all nodes reconnect to a new leader at once, and few have changed.
             if await self._store.time_slicer.run(functools.partial(self._is_change, node_id, as_ready)):
                 await self._store.update(functools.partial(_make_ready, node_id, as_ready))
 
@@ -240,7 +240,7 @@ class Liveness:
                 self._restart_deadlines()
                 continue
             at = self._clock.time()
-            # Timers come first when the loop is late: what nodes have said by now is read after them.
+            # A delayed event loop runs timers first. Let it read the heartbeats that have already arrived.
             await asyncio.sleep(READING_SECONDS)
             await self._expire(at)
 
@@ -254,14 +254,14 @@ class Liveness:
         await asyncio.gather(*(self._expire_node(node_id) for node_id in late))
 
     def _excuse_if_most_are_silent(self, at: float) -> None:
-        """Extends the deadlines of the silent nodes if they are more than half of all.
+        """Extends the deadlines of the nodes that miss heartbeats, if they are more than half of all nodes.
 
-        Nodes that this leader has never heard say nothing about its link: after a restore, they are all gone.
+        Nodes that never reached this leader are no evidence against its link: after a restore, all are gone.
         """
         extension_seconds = MOST_SILENT_SECONDS - self.grace_seconds
         nodes = filter(None, map(self._store.view.nodes.get, self._deadlines))
         expected = [node.id for node in nodes if not restart_grace_seconds(node)]
-        # Heartbeats are not in step, so the deadlines of the others are up to a period later.
+        # Heartbeats are staggered, so nodes that were cut off together have deadlines up to a period apart.
         overdue = at + self.grace_seconds / 2
         heard = (candidate_id for candidate_id in expected if candidate_id in self._heard)
         silent = [
@@ -287,12 +287,12 @@ class Liveness:
     def _end_suspicion(self) -> None:
         """Shortens the extended deadlines to the time needed to reconnect.
 
-        Called when one of the silent nodes is back, which shows that the leader's link works.
+        Called when a node with an extended deadline is back, which shows that the leader's link works.
         """
         if not self._suspects_own_link:
             return
         self._suspects_own_link = False
-        # An attempt that began during the gap has to time out first.
+        # A connection attempt that began during the network partition has to time out first.
         seconds = 2 * self.grace_seconds + RETURN_SECONDS * len(self._excused)
         for node_id in self._excused:
             self._deadlines[node_id] = min(self._deadlines[node_id], self._clock.time() + seconds)
@@ -334,7 +334,7 @@ class _PauseAwareClock:
     """The loop's time, without the time in which the loop stood still. Accurate to POLL_SECONDS.
 
     A manager that is busy computing, or gets no processor time, does not read what nodes send, and must not
-    judge them by their silence in that time. Without `run`, all of the loop's time counts.
+    count that time against their heartbeat deadlines. Without `run`, all of the loop's time counts.
     """
 
     def __init__(self) -> None:
@@ -395,7 +395,7 @@ def _as_ready(
         changed.status.returned_at.FromDatetime(now)
     elif hello.checks_tasks and node.status.HasField("returned_at"):
         changed.status.returned_at.CopyFrom(node.status.returned_at)
-    # Only where the address alone does not tell who has the node's place: most restarts need no write.
+    # Store the caller only if its address alone does not identify it, so that most restarts need no write.
     if caller.boot_id and caller.boot_id == node.status.caller.boot_id:
         changed.status.caller.CopyFrom(node.status.caller)
     elif caller.source_addr:

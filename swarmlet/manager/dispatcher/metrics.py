@@ -12,7 +12,7 @@ from swarmlet.util.histogram import LONG_SECONDS, Histogram
 
 
 class TaskMetrics:
-    """Since this daemon's start, only from the times when it led."""
+    """Task metrics since this daemon's start. They cover only the periods in which it was the leader."""
 
     def __init__(self) -> None:
         self.placing_seconds = Histogram(LONG_SECONDS)

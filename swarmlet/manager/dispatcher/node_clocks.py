@@ -1,7 +1,7 @@
 """Compares the nodes' clocks with the leader's, and stores the differences for the list of problems.
 
-An agent says what its clock shows in its hello, and again after it was set. In between, the leader lets that
-time go on by its own monotonic clock.
+An agent reports its time in its hello, and again after its clock was set. Between reports, the leader
+extrapolates that time with its own monotonic clock.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.store.store import Store, Transaction
 
 OFFSET_SECONDS_MIN = 60
-"""Less harms nothing, and may be the time that a message took."""
+"""A smaller offset is harmless, and may only be a message's latency."""
 CHANGE_SECONDS_MIN = 10
 OFFSET_SECONDS_MAX = 2**40
 SETTLE_SECONDS = 3.0
-"""The clocks of several nodes are often set together, and each says so with its next heartbeat."""
+"""The delay before comparing: clocks are often set together, and each node reports at its next heartbeat."""
 
 
 class NodeClocks:
@@ -47,7 +47,7 @@ class NodeClocks:
         try:
             while True:
                 await self._wake.wait()
-                # Asking makes the leader's clock notice a step, and take it in the meantime.
+                # Reading `LeaderClock` makes it detect a clock step, which it applies during the sleep.
                 self._now()
                 await asyncio.sleep(SETTLE_SECONDS)
                 self._wake.clear()
@@ -72,7 +72,7 @@ class NodeClocks:
                 continue
             stored = node.status.clock_offset_seconds
             offset = max(-OFFSET_SECONDS_MAX, min(round(zero - own_zero), OFFSET_SECONDS_MAX))
-            # By the stored one, so that a clock near the limit does not come and go.
+            # Compare with the stored offset, so that a clock near the threshold does not flap.
             if abs(offset - stored) >= (CHANGE_SECONDS_MIN if stored else OFFSET_SECONDS_MIN):
                 changes.append((node_id, offset if abs(offset) >= OFFSET_SECONDS_MIN else 0))
         return changes

@@ -25,20 +25,20 @@ from swarmlet.manager.dispatcher.assignments.router import RouterAssignments, Ro
 from swarmlet.store.time_slicer import TimeSlicer
 
 VERSIONS_UNCONFIRMED_MAX = 10_000
-"""How many versions that an agent has not confirmed are remembered; older ones count with the next."""
+"""How many unconfirmed versions are tracked per agent. Beyond that, the oldest is merged into the next."""
 DELTAS_AHEAD_MAX = 4
-"""How many messages with news for all nodes an agent may have that it has not applied yet."""
+"""How many unconfirmed deltas an agent may have before broadcasts to it are delayed."""
 DELTAS_AHEAD_SECONDS = 1.0
-"""How long an agent with that many is sent no other. The next one has everything that is new by then."""
+"""The longest delay of such a broadcast. The next message carries all changes up to then."""
 CONFIRMATIONS_MAX = 10_000
-"""How many may wait for an agent that sends reports, but does not read."""
+"""How many status confirmations may be queued for an agent that sends reports, but does not read."""
 PAYLOAD_BYTES_MAX = 16 << 20
-"""Data of secrets and configs in one message; if there is more, it is sent before, in separate messages."""
+"""The most secret and config data in one message. More than that is sent ahead, in separate messages."""
 
 HEARTBEAT_ACK = pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck()).SerializeToString()
 
 _Parts = tuple[bytes, ...]
-"""Of one message; what others are told as well is not copied."""
+"""The serialised parts of one message. They stay separate so that shared parts are not copied per agent."""
 
 S = TypeVar("S", bound="_Closable")
 
@@ -115,20 +115,20 @@ class Session:
         hello: pb.Hello,
         period_seconds: float,
     ) -> None:
-        """`hello` is what the agent began with."""
+        """`hello` is the agent's first message."""
         self.node_id = node_id
         self.transport = hello.transport
         self.period_seconds = period_seconds
         self.closed = asyncio.Event()
         self.error: Exception | None = None
-        """What it was closed with."""
+        """The error with which the session was closed, if any."""
         self.users = 0
-        """How many logs, commands in tasks and the like would end with it."""
+        """How many log streams, exec commands and the like would end with the session."""
         self._source = source
         self._registry = registry
         self._sink = sink
         self._version = 0
-        # By version that is not confirmed: the first revision of the table that it brought news of.
+        # Maps each unconfirmed version to the first endpoint table revision whose changes it carried.
         self._deltas_of_version: dict[int, int] = {}
         self._deltas_at = 0.0
         """When the latest of these versions was sent."""
@@ -146,7 +146,7 @@ class Session:
         self._dirty_tasks: dict[str, None] = {}
         self._dirty_services: dict[str, None] = {}
         self._dirty_networks: dict[str, None] = {}
-        # The first revision of the table of which there is news that was not sent.
+        # The first endpoint table revision with unsent changes; None if all were sent.
         self._deltas_since: int | None = 1
         self._info_due = True
         self._ack_due = False
@@ -165,7 +165,7 @@ class Session:
     def table_changed(self, revision: int, service_ids: Iterable[str], *, is_urgent: bool) -> None:
         """Marks a change of the endpoint table; `revision` is the first that this session has not been sent.
 
-        `service_ids` are the changed services that concern this session and that not all nodes are told of.
+        `service_ids` are the changed services that concern this session and are not broadcast.
         `is_urgent`: the stop of a task waits for the agent to apply the change.
         """
         self._dirty_services.update(dict.fromkeys(service_ids))
@@ -250,7 +250,7 @@ class Session:
     @property
     def confirmed_revision(self) -> int:
         """Revision of the endpoint table up to which the agent has applied all that concerns it."""
-        # Both are in ascending order, and what was sent is older than what was not.
+        # Versions and revisions are in ascending order, and sent changes are older than unsent ones.
         oldest = next(iter(self._deltas_of_version.values()), self._deltas_since)
         return self._source.table.revision if oldest is None else oldest - 1
 
@@ -331,7 +331,7 @@ class Session:
         """Returns the messages with unsent changes, or complete assignments if a resync is needed."""
         try:
             if not (self._dirty_tasks or self._dirty_services or self._dirty_networks):
-                # Nearly always, there is only news for all nodes.
+                # This is the common case: only broadcast deltas are pending.
                 if self._holds_back():
                     return []
                 self._difference_due = False

@@ -1,6 +1,6 @@
 """Balances sessions: moves agents so that the managers have about the same number of connections.
 
-If two others relay sessions, the leader keeps none itself, since it has enough to do.
+If two or more followers relay sessions, the leader keeps none itself, since it has enough to do.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from swarmlet.manager.dispatcher.session import Session
 
 POLL_SECONDS = 1.0
 MOVED_SHARE = 0.02
-"""Of all agents, at a time: each makes a new connection."""
+"""The fraction of all agents that may be moved in one round. Each move costs a new connection."""
 MOVED_MIN = 5
 TOLERANCE = 1.2
-"""Nothing is moved for a smaller difference between managers that relay."""
+"""Sessions are moved off a manager only if it has more than this multiple of its fair share."""
 
 Sessions = Mapping[str, Sequence[Session]]
-"""By the address of the manager that relays them; the leader's own by an empty one."""
+"""Sessions by the address of the manager that relays them. The leader's own have the empty address."""
 SENT_AGAIN_SECONDS = 300.0
 """An agent is not moved twice within this time: one that returns at once cannot reach the other manager."""
 

@@ -15,12 +15,12 @@ from swarmlet.manager.dispatcher.session import Session
 from swarmlet.store.store import Store
 
 FLUSH_SECONDS = 0.005
-"""How long changes are collected before agents are told."""
+"""The minimum flush delay: how long changes are batched before they are sent to agents."""
 URGENT_SHARE_SECONDS = 0.00005
-"""The same for each agent, in large swarms: one message then tells of several tasks that stop."""
+"""The flush delay per connected agent, so that in a large swarm one message covers several stopping tasks."""
 SHARE_SECONDS = 0.0004
-"""The same for each agent, for changes that all nodes are told of and no task waits for. Sending one takes
-the leader a quarter of that, so that endless changes leave it time for everything else."""
+"""The flush delay per connected agent for broadcasts that no task waits for. Sending one message takes the
+leader a quarter of this time, so that continuous changes leave it time for other work."""
 RETURN_TIMEOUT_SECONDS = 5.0
 """How long a node that was disconnected is given to come back: a busy one loses its session for a moment."""
 
@@ -37,7 +37,7 @@ class Sessions:
         self._later: asyncio.TimerHandle | None = None
         self._have_addresses_changed = False
         self._moved: dict[str, asyncio.Event] = {}
-        """By node, for callers that wait for it: one event for all would wake them for every other node."""
+        """An event per node that `connected` waits for. A shared event would wake all waiters each time."""
 
     def __len__(self) -> int:
         return len(self._by_node)
@@ -61,16 +61,16 @@ class Sessions:
         if self._by_node.get(session.node_id) is session:
             del self._by_node[session.node_id]
 
-    # ---- which agents are told what
+    # ---- routing changes to sessions
 
     def near(self, network_ids: Iterable[str]) -> Iterable[Session]:
-        """The sessions of nodes that are told of the services on one of these networks."""
+        """Returns the sessions of the nodes that are on any of these networks."""
         return dict.fromkeys(
             session for network_id in network_ids for session in self._on.get(network_id, ())
         )
 
     def moved(self, session: Session, network_id: str, *, is_on: bool) -> None:
-        """Notes whether the session's node is on the network, and so is told of its services."""
+        """Records whether the session's node is on the network, and so receives its services."""
         sessions = self._on[network_id]
         if is_on:
             sessions[session] = None
@@ -129,8 +129,8 @@ class Sessions:
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
         """Waits until the node has a session. Returns False if the node is not READY.
 
-        With `is_patient`, only if it was removed. After a change of leader, most nodes have no session for a
-        moment.
+        With `is_patient`, returns False only if the node was removed. After a change of leader, most nodes
+        have no session for a moment.
         """
         while self._by_node.get(node_id) is None:
             node = self._store.view.nodes.get(node_id)

@@ -30,7 +30,7 @@ BATCH_SECONDS = 0.025
 """How long reports are collected."""
 RETRY_SECONDS = 0.2
 REPORTS_WAITING_MAX = 200
-"""Of one node."""
+"""How many reports of one node may wait to be committed."""
 
 REPORTS_AT_A_TIME = 100
 
@@ -86,7 +86,7 @@ class StatusWriter:
     async def _commit_all(self, reports: list[Report]) -> list[Report]:
         """Commits the reports in batches, so that the event loop is not blocked. Returns those to retry."""
         waiting: list[Report] = []
-        # A node's reports stay in order, but come together: only the latest status of a task is stored.
+        # The stable sort groups each node's reports in order, so only a task's latest status is stored.
         reports.sort(key=lambda report: report.node_id)
         for start in range(0, len(reports), REPORTS_AT_A_TIME):
             some = reports[start : start + REPORTS_AT_A_TIME]
@@ -127,7 +127,7 @@ class StatusWriter:
 
 
 class Descriptions:
-    """Stores new descriptions of nodes: of each node the newest, one after the other."""
+    """Stores nodes' descriptions, one write at a time per session. Superseded descriptions are skipped."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -183,11 +183,11 @@ def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
         # Agents repeat their reports, and do not know which rejections were excused.
         stored.interrupted = True
         return stored
-    # No other task follows one that is not restarted, so it alone can say how its slot has ended.
+    # A task that is never restarted has no successor, so only its status shows how its slot has ended.
     is_last = task.may_return and task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
     if status.state == pb.TASK_STATE_FAILED and not is_last:
-        # It was given up before it ended, as when its node lost power: no failure of
-        # the service, so none that the scheduler should hold against the node.
+        # The task was abandoned before it ended, as when its node lost power. The service has not failed, so
+        # the scheduler must not count a failure against the node.
         stored.state = pb.TASK_STATE_SHUTDOWN
     is_explained = has_cause(task.status, pb.TASK_CAUSE_KIND_MISPLACED) or task.HasField("node_lost_at")
     if is_explained and not status.err and not (task.may_return and status.state == pb.TASK_STATE_COMPLETE):
@@ -207,7 +207,7 @@ def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> C
         with transaction.edit(task) as changed:
             changed.status.CopyFrom(_as_stored(task, status))
             if status.state == pb.TASK_STATE_RUNNING and not changed.HasField("running_since"):
-                # By the managers' clock, as updates are monitored by this time: an agent's may be hours off.
+                # Use the leader's clock: updates are monitored by this time, and an agent's may be hours off.
                 changed.running_since.FromDatetime(now)
             if task.status.not_ready.is_starting and taskstate.has_been_ready(changed):
                 changed.ready_since.FromDatetime(now)

@@ -18,10 +18,10 @@ from swarmlet.manager.dispatcher.session import Session
 LARGE_NODES_MIN = 100
 """From this size on, a swarm uses the stream and relays."""
 SMALL_NODES_MAX = 89
-"""At this size it returns to gRPC: nodes that come and go at the limit must not move all others each time."""
+"""At this size a swarm returns to gRPC. Without hysteresis, each join or leave could move all agents."""
 INTERVAL_SECONDS = 0.5
 MOVES_MAX = 5
-"""In each interval: every move costs the leader a handshake."""
+"""How many sessions are moved per interval. Every move costs the leader a handshake."""
 
 
 class Leader(Protocol):

@@ -20,18 +20,18 @@ ADDRESS_LENGTH_MAX = 256
 DESCRIPTION_BYTES_MAX = 512 << 10
 RESOURCE_MAX = 1 << 60
 UPDATES_MAX = 2_000
-"""Of one report."""
+"""The most tasks in one report."""
 TEXT_LENGTH_MAX = 4_096
-"""Of a task's message or error; what is longer is cut, because it comes from programs."""
+"""The limit for a task's message or error. Longer text comes from programs, so it is cut, not refused."""
 STATUS_BYTES_MAX = 64 << 10
-"""Of a task's status. A published port takes some more, as it does in the task's endpoint."""
+"""The size limit for a task's status. It grows with the task's endpoint, since both list published ports."""
 LOG_BATCH_BYTES_MAX = 2 << 20
 LOG_SECONDS_MAX = 253_402_300_799
-"""The end of the year 9999, as far as times can be written."""
+"""The end of the year 9999, the latest time that can be formatted."""
 MEMORY_REPORT_BYTES_MAX = 128 << 10
 NETWORK_REPORT_BYTES_MAX = 1 << 20
 RESPONSE_BYTES_MAX = 2 << 20
-"""One message of an answer to a manager's call."""
+"""The size limit for one message of an agent's response to a manager's request."""
 
 _TASK_STATES = frozenset(pb.TaskState.values())
 

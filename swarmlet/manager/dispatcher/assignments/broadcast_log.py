@@ -15,7 +15,7 @@ from swarmlet.api import pb
 _DIGEST_BYTES = 32
 
 CHANGES_MAX = 10_000
-"""Remembered; a node that has missed more of them is sent everything."""
+"""How many changes the log keeps. A node that has missed more is sent the full state."""
 
 
 def part(assignments: pb.Assignments) -> bytes:
@@ -24,15 +24,15 @@ def part(assignments: pb.Assignments) -> bytes:
 
 
 class BroadcastLog:
-    """Remembers which keys have changed at which revision, and a digest of what nodes are told of all keys.
+    """Records which keys have changed at which revision, and a digest of the full state that nodes are sent.
 
-    The digest does not depend on the order of changes: managers that tell the same have the same digest.
+    The digest does not depend on the order of changes: managers with the same state have the same digest.
     """
 
     def __init__(
         self, send: Callable[[str, int], bytes], send_digest: Callable[[bytes], pb.Assignments]
     ) -> None:
-        """`send` updates a node on a key, from a revision that the node has; 0: it has none."""
+        """`send(key, revision)` returns the key's delta since `revision`; for 0, its full value."""
         self._notify = send
         self._send_digest = send_digest
         self._digest = 0
@@ -63,12 +63,12 @@ class BroadcastLog:
     def since(self, revision: int, *, takes_changes: bool = True) -> bytes | None:
         """Returns the changes since `revision`; None when that is too long ago to be known.
 
-        Without `takes_changes`, whatever has changed is told as if the node did not have it.
+        Without `takes_changes`, each changed key is sent in full instead of as a delta.
         """
         if revision < self._complete_since:
             return None
         if not self._changes or self._changes[-1][0] <= revision:
-            # Not remembered: revisions also rise without a change here.
+            # Do not cache this result: revisions also rise without a change that would clear the cache.
             return b""
         known = revision if takes_changes else 0
         return self._once((revision, known), lambda: self._deltas(revision, known))

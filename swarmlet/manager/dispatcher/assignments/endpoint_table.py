@@ -19,7 +19,7 @@ from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_of, endpo
 from swarmlet.store.tables import Tables
 
 CHANGES_MAX = 32
-"""Remembered per entry; a node that has missed more of them is sent the whole entry."""
+"""How many changes each entry keeps. A node that has missed more is sent the whole entry."""
 
 
 class ClusterEndpointTable:
@@ -29,7 +29,7 @@ class ClusterEndpointTable:
     """
 
     def __init__(self) -> None:
-        # Not 0, which stands for a node that has confirmed nothing: even an empty table is news to it.
+        # Revision 0 means that a node has confirmed nothing, and even an empty table must be confirmed.
         self.revision = 1
         self._entries: dict[str, _Entry] = {}
         self._services_on: dict[str, dict[str, None]] = {}
@@ -45,27 +45,27 @@ class ClusterEndpointTable:
         return entry is not None and _use_of(entry.endpoints.get(task.id)) > _Use.NONE
 
     def is_for_all(self, service_id: str) -> bool:
-        """Whether every node is told of the service, because it publishes ports."""
+        """Whether the service's entry is broadcast to all nodes, because it publishes ports or routes."""
         entry = self._entries.get(service_id)
         return entry is not None and entry.networks is None
 
     def networks_of(self, service_id: str) -> Collection[str]:
-        """Returns the networks whose nodes are told of the service; empty if all nodes are."""
+        """Returns the networks whose nodes receive the service's entry; empty if it is broadcast."""
         entry = self._entries.get(service_id)
         return () if entry is None or entry.networks is None else entry.networks
 
     def shares_network(self, view: Tables, service_id: str, node_id: str) -> bool:
-        """Whether the node is on a network of the service. False if all nodes are told of the service."""
+        """Whether the node is on a network of the service. False if the service's entry is broadcast."""
         return any(
             standalone_containers.is_on(view, node_id, network_id)
             for network_id in self.networks_of(service_id)
         )
 
     def services_on(self, network_id: str) -> Collection[str]:
-        """The services on the network, without those that all nodes are told of."""
+        """The services on the network, except those whose entries are broadcast."""
         return self._services_on.get(network_id, {}).keys()
 
-    # ---- what nodes are told
+    # ---- messages for nodes
 
     def everything_for_all(self) -> bytes:
         """Returns the complete serialised entries of the services that every node receives."""
@@ -80,7 +80,7 @@ class ClusterEndpointTable:
         )
 
     def deltas_for_all(self, revision: int, *, takes_changes: bool) -> bytes | None:
-        """Returns the changes since `revision` to services that all nodes are told of.
+        """Returns the changes since `revision` to the entries that are broadcast.
 
         Returns None if that is too long ago. `takes_changes` says whether the node understands
         ServiceEndpointsChange.
@@ -104,7 +104,8 @@ class ClusterEndpointTable:
     ) -> Collection[str] | None:
         """Computes one service's entry again, or only the endpoints of some of its tasks.
 
-        Returns None when nothing changed, else the ids of the tasks that nodes have to use less than before.
+        Returns None if nothing changed, else the ids of the demoted tasks: those that now get no new
+        connections, or get them only as a last resort.
         """
         old = self._entries.get(service_id)
         if old is not None and task_ids is not None and view.services.get(service_id) is not None:
@@ -150,7 +151,7 @@ class ClusterEndpointTable:
         return demoted_ids
 
     def _replace(self, service_id: str, new: _Entry | None) -> Collection[str]:
-        """Replaces or removes a service's entry. Returns the tasks that nodes must now use less."""
+        """Replaces or removes a service's entry. Returns the ids of the demoted tasks, as `refresh` does."""
         old = self._entries.pop(service_id, None)
         self.revision += 1
         if old is not None:
@@ -173,7 +174,7 @@ class ClusterEndpointTable:
 
 
 class _Entry:
-    """One service, and what is to be told of it."""
+    """One service's endpoints, with their recent deltas."""
 
     def __init__(self, found: pb.ServiceEndpoints, networks: frozenset[str] | None) -> None:
         self.service_id = found.service_id
@@ -182,14 +183,14 @@ class _Entry:
         self.head.CopyFrom(found)
         self.head.ClearField("endpoints")
         self.networks = networks
-        """None: every node is told."""
+        """The networks whose nodes receive the entry; None if it is broadcast to all nodes."""
         self.known_since = 0
         """The revision from which on `_changes` has all changes."""
         self._changes: deque[tuple[int, bytes]] = deque()
         self._whole: bytes | None = None
 
     def keeps_networks(self, found: Mapping[str, pb.TaskEndpoint | None]) -> bool:
-        """Whether the same nodes as before are to know the service once it has these endpoints."""
+        """Whether the entry is sure to go to the same nodes as before once it has these endpoints."""
         if self.head.ports or self.head.routes:
             return True
         if not self.head.networks:
@@ -246,7 +247,7 @@ def _sent_to_all(entry: _Entry | None) -> list[bytes]:
 
 
 def _networks_of(view: Tables, entry: pb.ServiceEndpoints) -> frozenset[str] | None:
-    """The networks whose nodes are to know the entry; None: all nodes are."""
+    """Returns the networks whose nodes receive the entry; None if it is broadcast to all nodes."""
     network_ids = {network.network_id for network in entry.networks}
     network_ids.update(network.network_id for endpoint in entry.endpoints for network in endpoint.networks)
     is_for_all = bool(entry.ports or entry.routes) or any(

@@ -19,7 +19,7 @@ from swarmlet.rules.routes.spec import target_ports
 from swarmlet.store.tables import Tables
 
 _HOSTNAME_TEMPLATE_MAX = 1024
-"""Characters. Expanding a longer one would take the leader too much time; a hostname has at most 64."""
+"""In characters. A longer template would take the leader too long to expand; a hostname has at most 64."""
 
 
 def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
@@ -96,7 +96,7 @@ def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb
             served.append(pb.PortConfig())
             served[-1].CopyFrom(port)
             served[-1].target_port = target
-    # A task that serves none of them has its own ports here: an empty list would mean the service's.
+    # If the task serves no published port, return its own ports: an empty list means the service's ports.
     return () if is_same else served or own
 
 
@@ -137,8 +137,8 @@ def is_ingress(view: Tables, network_id: str) -> bool:
 def _is_fenced(view: Tables, task: pb.Task, node: pb.Node) -> bool:
     """Whether the task must lose its connections, although its container may still run.
 
-    Its node cannot be told to stop it. A database that has been replaced for good would go on acknowledging
-    writes on the connections that its clients keep, and its successor would lack them.
+    Its node is unreachable, and so does not stop it. A permanently replaced database would continue to
+    acknowledge writes on its clients' open connections, and its successor would lack those writes.
     """
     is_given_up = not (taskstate.is_desired_up(task) or task.may_return)
     return node.status.state == pb.NODE_STATE_DOWN and is_given_up and bool(why_no_stand_in(view, task))
@@ -169,7 +169,7 @@ def _may_be_sent(task: pb.Task) -> bool:
     state = task.status.state
     if state == pb.TASK_STATE_RUNNING:
         return takes_connections(task)
-    # A task that is starting may call others, which must be able to answer; through ingress only a router.
+    # A starting task may open connections, and replies must reach it. On ingress, only a router opens any.
     is_there = pb.TASK_STATE_ASSIGNED <= state < pb.TASK_STATE_RUNNING
     return is_there and any(
         is_router(task) or not attachment.network.spec.ingress for attachment in _on_overlays(task)

@@ -1,7 +1,7 @@
 """An agent's network assignments: its networks, the nodes on them, and the services there.
 
-One per session, which uses it to make its messages. Changes that all nodes are told of are kept by the
-endpoint table and `NodeAddresses`; this only remembers up to which revision the agent has them.
+Each session has one `NetworkAssignments`. Changes that are broadcast to all nodes are kept by the endpoint
+table and `NodeAddresses`; a session only remembers up to which revision its agent was sent them.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from swarmlet.store.tables import Tables
 
 
 class ShownNetworks:
-    """Networks, and the keys that encrypt them, as nodes are told of them; made once for all sessions."""
+    """Caches networks in the form sent to nodes, and provides their keys. Shared by all sessions."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._shown: dict[str, tuple[pb.Network, pb.Network]] = {}
-        """As it was stored, and what nodes are told of that."""
+        """Maps a network id to the stored network and the copy that nodes are sent."""
 
     def get(self, network_id: str) -> pb.Network | None:
-        """Returns the network as nodes are told of it; None if it was removed.
+        """Returns the network in the form sent to nodes; None if it was removed.
 
-        It is the same object until nodes have to be told anew.
+        The result is the same object until the network has to be sent again.
         """
         stored = self._store.view.networks.get(network_id)
         if stored is None:
@@ -41,7 +41,7 @@ class ShownNetworks:
         if former is not None and former[1] == shown:
             shown = former[1]
         self._shown[network_id] = stored, shown
-        # Nobody asks for a network that was removed after its last task.
+        # Evict removed networks here: `get` is never called for one that was removed after its last task.
         if len(self._shown) > len(networks := self._store.view.networks):
             self._shown = {
                 key: cached for key, cached in self._shown.items() if networks.get(key) is not None
@@ -66,7 +66,7 @@ class Source(Protocol):
 
 
 class ResyncRequired(Exception):
-    """What the agent has missed is not known any more: it has to be told everything."""
+    """Deltas cannot bring the agent up to date, so it must be sent its complete assignments."""
 
 
 class NetworkAssignments:
@@ -75,16 +75,16 @@ class NetworkAssignments:
         self._source = source
         self._takes_changes = hello.takes_changes
         self._services_digest, self._nodes_digest = hello.services_digest, hello.nodes_digest
-        """What the agent had before this session; empty once it was told everything."""
+        """Digests of the agent's state before this session; empty after the first complete assignments."""
         self._table_revision = 0
         self._services: set[str] = set()
-        """Those that the agent was told of because of the node's networks; not those told to all nodes."""
+        """The services that were sent because they share a network with the node; no broadcast services."""
         self._networks: dict[str, tuple[pb.Network, bytes]] = {}
-        """What the agent was told: what all nodes are told of the network, and the node's own part."""
+        """The networks that were sent, each as the part common to all nodes and this node's own part."""
         self.on: set[str] = set()
-        """The networks on which the node had a task or a standalone container when it was last told."""
+        """The networks on which the node had a task or a standalone container, as of the last message."""
         self._addresses_revision: int | None = None
-        """None: no addresses were told."""
+        """The revision of the node addresses last sent; None if none were sent."""
         self._overlay_keys = b""
 
     def send_all(self, assignments: pb.Assignments) -> list[bytes]:
@@ -127,7 +127,7 @@ class NetworkAssignments:
     ) -> list[bytes]:
         """Adds the changed networks to `assignments`, and returns the other deltas as message parts.
 
-        `services_changed` are without those that all nodes are told of. Raises ResyncRequired.
+        `services_changed` excludes the services that are broadcast. Raises ResyncRequired.
         """
         table = self._source.table
         since = self._table_revision
@@ -142,7 +142,7 @@ class NetworkAssignments:
         affected = dict.fromkeys(services_changed)
         if touched:
             for network_id in self._send_networks(assignments, touched):
-                # Whether the node must know them depends on whether it is on the network.
+                # The node has joined or left the network, which changes the services that it needs.
                 affected.update(dict.fromkeys(table.services_on(network_id)))
             self._send_overlay_keys(assignments)
         if affected:
@@ -150,7 +150,7 @@ class NetworkAssignments:
         return [part for part in parts if part]
 
     def send_deltas(self) -> bytes:
-        """Returns the changes that all nodes are told of, as a part of the message. Raises ResyncRequired."""
+        """Returns the unsent broadcast deltas, and marks them sent. Raises ResyncRequired."""
         delta = b""
         table, since = self._source.table, self._table_revision
         if since != table.revision:
@@ -172,7 +172,7 @@ class NetworkAssignments:
         """Returns the unsent changes of node addresses, and marks them sent. Raises ResyncRequired."""
         addresses, sent = self._source.addresses, self._addresses_revision
         if self._is_attached() != (sent is not None):
-            # Everything that it is told depends on that.
+            # All of the node's network assignments depend on whether it takes part in overlays.
             raise ResyncRequired
         if sent is None:
             return b""
@@ -247,7 +247,7 @@ class NetworkAssignments:
     def _send_services(
         self, assignments: pb.Assignments, service_ids: Iterable[str], since: int
     ) -> list[bytes]:
-        """Returns the message parts for services that only some nodes are told of."""
+        """Returns the message parts for services that are sent only to the nodes on their networks."""
         parts = []
         table = self._source.table
         for service_id in service_ids:

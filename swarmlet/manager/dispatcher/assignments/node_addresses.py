@@ -7,7 +7,7 @@ from swarmlet.manager.dispatcher.assignments.broadcast_log import BroadcastLog, 
 
 
 class NodeAddresses:
-    """Kept by the dispatcher. `revision` rises with every change."""
+    """The dispatcher's table of node addresses. `revision` rises with every change."""
 
     def __init__(self) -> None:
         self.revision = 1

@@ -36,7 +36,7 @@ def concerns_routers(change: ObjectChange) -> bool:
 
 
 class RouterSecrets:
-    """Computed once for all sessions. Call `invalidate` after every change that `concerns_routers`."""
+    """Caches routers' secrets for all sessions. Call `invalidate` after a change that `concerns_routers`."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -50,8 +50,8 @@ class RouterSecrets:
     def certificates(self) -> Mapping[str, pb.IssuedCertificate]:
         """The issued certificates of all routes, by a digest of their whole chain.
 
-        Agents of every version know a certificate only by the key that it is sent with. So one that is added
-        again with its chain must get another, which the fingerprint of its leaf is not.
+        Agents of every version identify a certificate only by the id sent with it. A certificate that is
+        added again with its chain needs a new id, and its leaf's fingerprint would stay the same.
         """
         if self._certificates is None:
             view = self._store.view
@@ -85,7 +85,7 @@ class RouterSecrets:
 
 
 class RouterAssignments:
-    """What one agent has been sent."""
+    """Tracks which certificates, passwords and ACME thumbprint one agent has been sent."""
 
     def __init__(self, secrets: RouterSecrets) -> None:
         self._secrets = secrets

@@ -17,7 +17,7 @@ _SHORT_ID = 12
 
 
 def standalone_of(node: pb.Node) -> Iterator[pb.Guest]:
-    """The node's standalone containers with a valid address: at most one for each that it holds."""
+    """Yields the node's standalone containers, at most one for each IPv4 address allocated to the node."""
     if not node.description.guests:
         return
     free = set(networks.standalone_addresses(node))
@@ -34,7 +34,7 @@ def entry_ids(node: object) -> list[str]:
 
 
 def changed_entry_ids(old: object, new: object) -> list[str]:
-    """Returns the ids of the entries that a change of a node affects: it may have hundreds of others."""
+    """Returns the ids of only those entries that a node's change affects, since a node may have hundreds."""
     before, after = _by_entry(old), _by_entry(new)
     return [entry_id for entry_id in before | after if before.get(entry_id) != after.get(entry_id)]
 

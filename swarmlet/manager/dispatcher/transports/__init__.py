@@ -1,4 +1,4 @@
-"""What carries a session, and so tasks, to a worker: gRPC, or in large swarms a framed stream or a relay.
+"""The transports of agents' sessions: gRPC, or in large swarms a framed stream or a relay.
 
 Transports move messages; the dispatcher decides what is sent.
 """

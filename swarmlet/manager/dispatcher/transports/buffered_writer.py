@@ -2,7 +2,7 @@
 
 TLS keeps a buffer as large as the largest thing that was ever written at once, for each of thousands
 of connections, and what is written to an agent that does not read waits in memory. So large messages are
-written piece by piece, as the agent reads them. Until then they are parts that many sessions share.
+written piece by piece, as the agent reads them. Unwritten parts are not copied, so sessions can share them.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ async def hold_session(
     Parameters and errors are those of `Dispatcher.open`. With `relay`, a follower serves an agent that cannot
     reach the leader.
     """
-    # Also before a refusal: if the agent's write fails, gRPC reports that instead of where the leader is.
+    # Read the hello even before refusing: if the agent's write fails, gRPC reports that, not the redirect.
     try:
         async with asyncio.timeout(HELLO_SECONDS):
             first = await anext(incoming, pb.AgentMessage())
@@ -38,10 +38,10 @@ async def hold_session(
         first = pb.AgentMessage()
     if first.hello.transport == pb.SESSION_TRANSPORT_GRPC:
         if dispatcher.is_large:
-            # Before any work is done for it: a thousand agents may have started at once.
+            # Redirect the agent before doing any work for it: a thousand agents may have started at once.
             yield pb.ManagerMessage(end=pb.SessionEnd(transport=pb.SESSION_TRANSPORT_STREAM))
             return
-        # The agent then waits longer for the answer. Older agents may not expect this.
+        # This ack makes the agent wait longer for the response. Older agents may not expect it.
         yield pb.ManagerMessage(heartbeat_ack=pb.HeartbeatAck())
     mailbox = _Mailbox()
     open_session = dispatcher.open if relay is None else relay.open_as_fallback

@@ -1,8 +1,8 @@
-"""Sessions of agents at a manager that does not lead: it relays them to the leader.
+"""A follower's side of relaying: it carries agents' sessions to the leader over one connection, the link.
 
-The leader alone decides what agents are told, see `transports.relay_server`. Relaying spares it the
-connections: a message for a thousand agents, and their answers, cross the link in a few pieces, and
-heartbeats are answered here. A small swarm relays only for agents that cannot reach the leader.
+The leader alone decides what agents are sent, see `transports.relay_server`. Relaying spares it the
+connections: a message for a thousand agents, and their responses, cross the link in a few batches, and
+heartbeats are acknowledged here. A small swarm relays only for agents that cannot reach the leader.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ CONNECT_SECONDS = 2.0
 LINK_SECONDS = 5.0
 """How often the link is checked while no agent asks for one."""
 PAUSE_SECONDS = 0.1
-"""Before the next attempt, after the leader could not be reached."""
+"""The delay before retrying when the leader is unreachable."""
 COLLECT_SECONDS = 0.005
 HEARTBEATS_SECONDS = 0.05
 REPORT_ENTRIES_MAX = 500
 REPORT_BYTES_MAX = 1 << 20
-"""A report that has reached this is sent at once, so that the leader can pause between reports."""
+"""A report of this size is sent at once, so that the leader can pause between reports."""
 MESSAGE_BYTES_MAX = 16 << 20
-"""Of one message of an agent. The largest valid one is a little smaller."""
+"""The size limit for one message from an agent. The largest valid message is a little smaller."""
 BEAT_SECONDS = 0.5
 SILENT_BEATS = 4
-"""How many times in a row either side of the link may find that it has heard nothing from the other. Not a
-time: a manager that was held up itself has not read yet what the other has sent."""
+"""How many consecutive heartbeats either side of the link may miss. This is a count and not a timeout,
+because a manager that was stalled itself has not yet read what its peer has sent."""
 QUEUE_BYTES_MAX = 64 << 20
 TAILS_KEPT = 8
 LOST_AT_A_TIME = 50
@@ -224,7 +224,7 @@ class RelayedSession:
     def __init__(self, number: int, link: _Link, sink: MessageSink) -> None:
         self.closed = asyncio.Event()
         self.error: SwarmletError | None = None
-        """What it was closed with."""
+        """The error with which the session was closed, if any."""
         self._number = number
         self._link = link
         self._sink = sink
@@ -278,7 +278,7 @@ class _Link(Connection):
     """The connection to one leader, until either side ends it."""
 
     def __init__(self, leader_id: str, address: str) -> None:
-        """`address` is where agents begin again when the link is lost."""
+        """`address` is this manager's, to which agents are redirected when the link is lost."""
         self.leader_id = leader_id
         self._address = address
         self.report = pb.RelayReport()
@@ -393,7 +393,7 @@ class _Link(Connection):
     def _lose(self, sessions: Sequence[RelayedSession]) -> None:
         """Ends these sessions. Their agents stay connected here, and begin again once there is a leader.
 
-        Some in each turn of the event loop: there may be thousands, and a new leader is being elected.
+        Works in batches per event loop iteration: there may be thousands, and a new leader is being elected.
         """
         for session in sessions[:LOST_AT_A_TIME]:
             session.close(NotLeader(self._address))
@@ -422,7 +422,7 @@ class _Link(Connection):
     def _end(self, numbers: Iterable[int], reason: SwarmletError) -> None:
         """Closes the numbered sessions, or the whole link if its peer no longer leads."""
         if isinstance(reason, NotLeader) and not reason.leader_address:
-            # The other side no longer leads. With an address, it moves agents to another manager.
+            # The peer no longer leads. A NotLeader with an address only redirects agents to another manager.
             self.abort()
             return
         for number in numbers:

@@ -1,7 +1,7 @@
 """The leader's side of `relay`: sessions of agents that are connected to another manager.
 
-The dispatcher treats them like all others. If many agents are sent the same message at a time, or messages
-with the same end, that crosses the link once for all of them.
+The dispatcher treats them like direct sessions. A message has an optional head for one agent, and a tail that
+many agents may share. A tail that many agents are sent at the same time crosses the link only once.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from swarmlet.transport.connection import Connection
 from swarmlet.transport.framing import Frames, framed
 
 TAIL_BYTES_KEPT_MIN = 4 << 10
-"""Shorter ends of messages are sent each time; longer ones are kept by the other manager."""
+"""The relay caches message tails of at least this size. Shorter tails are sent each time."""
 BUFFER_BYTES_MAX = 4 << 20
-"""Waiting for the other manager; agents are told nothing more until it has read that."""
+"""The high-water mark of a link's write buffer. Above it, agents are sent nothing until the relay reads."""
 
 _SESSION_TAG = pb.ManagerMessage(session=pb.SessionInfo()).SerializeToString()[:1]
 
@@ -40,7 +40,7 @@ class RelayedSessions:
         """`address` is where agents reach this manager."""
         self.dispatcher = dispatcher
         self.leader = pb.ManagerMessage(session=pb.SessionInfo(leader_address=address)).SerializeToString()
-        """The part of a session's facts that says where the leader is."""
+        """The serialised leader address that is appended to each relayed SessionInfo."""
         self._links: dict[str, _Link] = {}
 
     def accept(self, manager: Peer) -> asyncio.Protocol:
@@ -86,9 +86,9 @@ class _Link(Connection):
         self._polls_unheard = 0
         self._orders: list[pb.RelayOrder] = []
         self._order_of: dict[tuple[bytes, bool, bool], int] = {}
-        """By how the messages end, whether they have beginnings of their own, and are the last ones."""
+        """Maps (tail, has no head, ends the session) to the index of the order that batches such messages."""
         self._latest: dict[int, int] = {}
-        """The order with a session's latest message: its next one must not come before that."""
+        """The index of the order with each session's latest message, which its next must not precede."""
         self._tails: dict[bytes, int] = {}
         self._tail_number = 0
 
@@ -171,7 +171,7 @@ class _Link(Connection):
             return
         for hello in report.hellos:
             self._sessions[hello.session] = relayed = _Relayed(hello.session, self)
-            # Under a new leader a thousand come in one report.
+            # Under a new leader, one report may contain a thousand hellos.
             self.dispatcher.store.time_slicer.soon(partial(self._begin, relayed, hello))
         for message in report.messages:
             if (relayed_or_none := self._sessions.get(message.session)) is not None:
@@ -188,7 +188,7 @@ class _Link(Connection):
             relayed.close()
 
     def _begin(self, relayed: _Relayed, hello: pb.RelayedHello) -> None:
-        # Unless the agent has left meanwhile.
+        # The agent may have disconnected meanwhile.
         if hello.session in self._sessions:
             relayed.opening = asyncio.create_task(relayed.open(hello))
 
@@ -199,7 +199,7 @@ class _Link(Connection):
     # ---- to the other manager
 
     def notify(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
-        """Queues a message for one session. `head` is None if the message has no beginning of its own."""
+        """Queues a message for one session. `head` is None if the message has no agent-specific part."""
         if not self._orders:
             self._loop.call_soon(self._send)
         key = (tail, head is None, is_end)
@@ -247,7 +247,7 @@ class _Relayed:
 
     def __init__(self, number: int, link: _Link) -> None:
         self.pauses = 0
-        """How often the agent stopped reading, less how often it resumed: reports do not tell the order."""
+        """The agent's pauses minus its resumes. It is a count because reports do not keep their order."""
         self._number = number
         self._link = link
         self._dispatcher = link.dispatcher
@@ -272,11 +272,11 @@ class _Relayed:
         if session.closed.is_set():
             self.end()
 
-    # ---- what the agent says
+    # ---- messages from the agent
 
     def receive(self, message: bytes) -> None:
         if self.session is None:
-            # An agent says nothing before it is answered, unless it does not keep to the protocol.
+            # Only an agent that violates the protocol sends more before the response to its hello.
             return
         try:
             self._dispatcher.receive(self.session, pb.AgentMessage.FromString(message))
@@ -303,7 +303,7 @@ class _Relayed:
             return
         self._link.forget(self._number)
         if self.opening is not None:
-            # It would end the session that the agent may have elsewhere by now.
+            # If `open` finished, it would replace any session that the agent has opened elsewhere by now.
             self.opening.cancel()
 
     def lose(self) -> None:

@@ -1,8 +1,8 @@
 """Agents' sessions in large swarms: a connection each, on which both sides send framed messages.
 
 gRPC takes a millisecond of processor time for a message and its confirmation, which is too much for a
-thousand nodes. Certificates, messages and what they mean are the same. `dispatcher.transport_switch` decides
-which is used.
+thousand nodes. Certificates and messages are the same as with gRPC. `dispatcher.transport_switch` chooses the
+transport.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class _Stream(MessageConnection):
         self._first: asyncio.Future[pb.AgentMessage] = self._loop.create_future()
         self.session: Session | RelayedSession | None = None
         self._has_served = False
-        """Whether there was a session before: messages of that one may still arrive."""
+        """Whether the connection had an earlier session, whose messages may still arrive."""
         self.serving = self._loop.create_task(self._serve())
 
     def abort(self) -> None:
@@ -132,9 +132,9 @@ class _Stream(MessageConnection):
         is_beginning = not self._has_served or message.WhichOneof("message") in FIRST_MESSAGES
         if is_beginning and not self._first.done():
             self._first.set_result(message)
-            # An agent that hears nothing goes to another manager, and a thousand may have come at once.
+            # Acknowledge now, or the agent tries another manager: a thousand hellos may be queued.
             self.send(HEARTBEAT_ACK)
-            # An agent says nothing more before it is answered, unless it does not keep to the protocol.
+            # Only an agent that violates the protocol sends more before the response to its hello.
             self._transport.pause_reading()
 
     # ---- sessions
