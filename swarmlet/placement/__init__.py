@@ -1,6 +1,6 @@
-"""Whether a task fits a node, for the scheduler and for all who choose or restore a place.
+"""Checks whether a task fits a node, for the scheduler and for other code that chooses a node.
 
-`filters` say what a node lacks for a task, and `node_set` what its other tasks use. All but the scheduler ask
-through `fit`. `overlap` says whether a task fits beside its predecessor. Never writes.
-Which of the fitting nodes a task gets, and where its data binds it, is the scheduler's to decide.
+`filters` reports what a node lacks for a task, and `node_set` tracks what the node's tasks use. Callers other
+than the scheduler use `fit`. `overlap` decides whether a task may run beside its predecessor. This package
+never writes to the store. The scheduler chooses among the suitable nodes, and binds a task to its data.
 """

@@ -1,6 +1,6 @@
 """Which nodes can run a task, and the message that a task gets if none can.
 
-A filter reads once what a task asks for, and then says of each node what it lacks. The messages are
+A filter reads a task's requirements once, and then reports what each node lacks. The messages are
 SwarmKit's (manager/scheduler/filter.go), except for the text after the colons.
 """
 
@@ -48,13 +48,13 @@ VOLUME = "volume"
 NODE_DOWN = "node_down"
 
 Check = Callable[[NodeInfo], Collection[str]]
-"""What a node lacks for one task, as the task's message names it; nothing if it can run the task."""
+"""Returns what a node lacks for one task, worded for the task's status; empty if it lacks nothing."""
 
 
 def _ready(task: pb.Task) -> Check:
     """Checks that the node is up and takes new tasks.
 
-    A drained or paused one still takes the router and restic.
+    A drained or paused node still accepts router and backup tasks.
     """
 
     def check(account: NodeInfo) -> Collection[str]:
@@ -110,7 +110,7 @@ def _plugins(task: pb.Task) -> Check | None:
 def _version(task: pb.Task) -> Check | None:
     """Checks that the node's agent knows the features that the task needs.
 
-    An older one would start it without them.
+    An older agent would start the task without these features.
     """
     container = task.spec.container_spec
     levels = {}
@@ -202,7 +202,7 @@ def _constraints(task: pb.Task) -> Check | None:
         try:
             (constraints[expression],) = parse_constraints([expression])
         except InvalidArgument:
-            # Satisfied by no node.
+            # No node satisfies an invalid constraint.
             constraints[expression] = None
 
     def check(account: NodeInfo) -> Collection[str]:
@@ -298,12 +298,12 @@ class Filter:
     reason: str
     """The word that metrics use for tasks that this filter keeps waiting.
 
-    It is stored with the task, and the metrics of an older manager fail on one that it does not know.
+    The reason is stored with the task. An older manager's metrics fail on a reason that it does not know.
     """
     message: str
-    """Of the nodes that it excluded."""
+    """The template of the status message. `{}` stands for the rejected nodes, as in "2 nodes"."""
     check_for: Callable[[pb.Task], Check | None]
-    """None for a task that asks for nothing that this filter checks."""
+    """Builds the check for a task. Returns None if the filter does not apply to the task."""
 
 
 FILTERS = (
@@ -320,7 +320,7 @@ FILTERS = (
     Filter("platform", "unsupported platform on {}", _platform),
     Filter("pushed_image", "no pushed images on {}", _pushed_image),
     Filter("superseded", "superseded copy of a volume on {}", _current_volumes),
-    # What depends on other tasks comes last: a node that could never run the task is reported as such.
+    # Filters that depend on other tasks come last, so a node that can never run the task is reported as such.
     Filter("resources", "insufficient resources on {}", _resources),
     Filter("host_port", "host-mode port already in use on {}", _host_ports),
     Filter("max_replicas", "max replicas per node limit exceed on {}", _max_replicas),

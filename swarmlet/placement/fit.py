@@ -1,4 +1,4 @@
-"""Asks the scheduler's filters whether tasks fit a node, for those who choose or restore a place."""
+"""Runs the scheduler's filters for other code that chooses a node, such as volume moves and restores."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ NetworkLookup = Callable[[str], pb.Network | None]
 ROOM_FILTERS = tuple(
     node_filter for node_filter in FILTERS if node_filter.reason in ("resources", "host_port", "max_replicas")
 )
-"""What tasks compete for. A task that runs already needs nothing else of the filters."""
+"""The filters for resources that tasks compete for. Only these apply to a task that is already running."""
 NEW_DATA_FILTERS = tuple(node_filter for node_filter in FILTERS if node_filter.reason != "superseded")
-"""For a node that is about to get a volume's data, which replaces any superseded copy that it has."""
+"""The filters for a node that is about to get a volume's data, which replaces any superseded copy there."""
 
 
 class Room(IntEnum):
     """How well tasks that must share a node fit there; more is better."""
 
     ONE_BY_ONE = 0
-    """The node is large enough for each, but not for all at once."""
+    """The node is large enough for each task, but not for all tasks at once."""
     WHEN_EMPTY = 1
     """All would fit without the node's other tasks."""
     NOW = 2

@@ -13,7 +13,7 @@ from swarmlet.api import pb
 
 
 class ResourcePool:
-    """What one node has, and what of it is in use."""
+    """The generic resources of one node, and which of them are in use."""
 
     def __init__(self, resources: Iterable[pb.GenericResource]) -> None:
         self._names: dict[str, list[str]] = {}

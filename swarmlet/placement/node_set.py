@@ -1,8 +1,8 @@
 """What the tasks on each node use: resources, host ports, counts, recent failures.
 
-Made from the store's index of tasks by node. A node's account is made anew only when its
-node is another object than last time, and otherwise follows the tasks that changed: one pass
-over a large cluster costs what changed in it.
+The data comes from the store's index of tasks by node. A node's `NodeInfo`, also called its *account*, is
+rebuilt only when the stored node has changed. Otherwise only the changed tasks are applied to it, so the cost
+of a pass over a large cluster depends on how much has changed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Usage(NamedTuple):
     generic: Sequence[pb.GenericResource]
     host_ports: Sequence[tuple[HostPort, str]]
     service_id: str | None
-    """None for a task that is no reason to avoid the node: a one-off task, or one that is being stopped."""
+    """None for a task that does not count for spreading: a one-off task, or a task that is being stopped."""
 
     @classmethod
     def of(cls, task: pb.Task, generic: Sequence[pb.GenericResource]) -> Usage:
@@ -74,10 +74,10 @@ class NodeInfo:
         self.tasks_by_service: Counter[str] = Counter()
         self.tasks = 0
         self.booked: Counter[str] = Counter()
-        """By service id: the tasks that this pass adds, except those that take another one's room."""
+        """Counts the tasks that this pass adds, by service id, unless they take a predecessor's place."""
         self.avoided_by: set[str] = set()
-        """Only in a trial: the ids of the services that come here last, unless something leads them here."""
-        # By task id.
+        """Set only in a trial: the ids of the services for which spreading ranks this node last."""
+        # The following collections are keyed by task id.
         self._versions: dict[str, int] = {}
         self._usages: dict[str, Usage] = {}
         self._failures: dict[str, tuple[_Revision, datetime]] = {}
@@ -195,7 +195,7 @@ class Reservation:
     task: pb.Task
     usage: Usage
     takes_place_of: str
-    """The id of the task whose room it is given, or empty."""
+    """The id of the predecessor whose resources the task takes over, or empty."""
 
 
 def host_ports(task: pb.Task) -> Iterator[tuple[HostPort, str]]:
@@ -232,9 +232,9 @@ class NodeSet:
     def __init__(self) -> None:
         self._revisions: dict[str, int] = {}
         self.accounts: dict[str, NodeInfo] = {}
-        """Every node's, by id."""
+        """The `NodeInfo` of every node, by node id."""
         self.booked: list[Reservation] = []
-        """What the current pass has added to accounts; some of it may not be committed."""
+        """The reservations of the current pass. Some of their assignments may not be committed."""
 
     def refresh(self, view: Tables) -> Iterator[None]:
         """Releases the last pass's reservations and updates each `NodeInfo`, yielding between the steps."""

@@ -1,8 +1,8 @@
 """Whether a slot's two tasks may run at the same time, and whether a rebalance may move a task. Pure.
 
-Updates, rollbacks, drains, rebalancing, lost nodes and previews all ask `why_no_overlap`. If it has a reason,
-the old task stops first. What depends on the successor's node, `exclude_each_other` adds once it has one.
-`guarded_share` says when not even the loss of a node lets a successor start.
+Updates, rollbacks, drains, rebalancing, failover and previews all call `why_no_overlap`. If it returns a
+reason, the old task stops first. Once the successor has a node, `exclude_each_other` finds the conflicts that
+depend on that node. `guarded_share` says when not even the loss of a node lets a successor start.
 The manual prints the result as a table, in docs/reference/services.md.
 """
 
@@ -29,11 +29,11 @@ class Act(Enum):
     """Why a task gets a successor."""
 
     UPDATE = auto()
-    """An update or a rollback, or its node no longer meets its constraints."""
+    """An update or a rollback, or the task's node no longer meets its constraints."""
     MOVE = auto()
-    """A drain, its host's shutdown, or a rebalance."""
+    """A drain, a shutdown of the task's host, or a rebalance."""
     NODE_LOSS = auto()
-    """Its node is down. Nobody can stop the task, so a successor that may not overlap can only wait."""
+    """The task's node is down. Nobody can stop the task, so a successor that may not overlap has to wait."""
 
 
 def why_no_overlap(
@@ -41,7 +41,7 @@ def why_no_overlap(
 ) -> str:
     """Says why a task of `spec` must not start while `old` may run; empty if it may.
 
-    `order` is that of the update or rollback under way; by default that of the service's updates.
+    `order` is the order of the update or rollback in progress. It defaults to the spec's update order.
     """
     if act is Act.NODE_LOSS:
         has_volumes = volumes_of(old) and not _is_disposable(spec)
@@ -53,8 +53,8 @@ def why_no_overlap(
         return ""
     if act is Act.UPDATE:
         return "its order is stop-first"
-    # The order is about updates, which have other replicas to serve meanwhile. All of them may be on the node
-    # that they leave, so they overlap unless something shows that they rely on running once.
+    # Stop-first is meant for updates, during which other replicas serve. In a move, all replicas may be on
+    # the node that they have to leave, so tasks overlap unless something shows that they must not run twice.
     if spec.mode.replicated.replicas <= 1:
         return "it has one replica, and its order is stop-first"
     if data_of(old).difference(folder_names(old.spec.container_spec)):
@@ -65,7 +65,8 @@ def why_no_overlap(
 def why_never_overlaps(view: Tables, spec: pb.ServiceSpec, old: pb.Task) -> str:
     """Says why an update to `spec` stops `old` first even with the order start-first; empty if it need not.
 
-    For advice before the update. Unlike `why_no_overlap`, it includes what the successor's node will cause.
+    This is used for advice before an update. Unlike `why_no_overlap`, it predicts conflicts on the
+    successor's node.
     """
     if reason := why_one_writer(spec, old.spec):
         return reason
@@ -103,7 +104,7 @@ def rebalance_warnings(specs: Iterable[pb.ServiceSpec]) -> list[str]:
     """Returns a warning that names the single-replica services that a rebalance would interrupt, if any."""
 
     def is_interrupted(spec: pb.ServiceSpec) -> bool:
-        # By the spec alone: the swarm's state may only keep further services where they are.
+        # Only the spec is checked: the swarm's state could only prevent more moves.
         view, task = Tables(), pb.Task(spec=spec.task_template)
         return bool(why_no_overlap(view, spec, task, Act.MOVE)) and not why_stays(view, spec, task)
 
@@ -121,7 +122,7 @@ def guarded_share(view: Tables, task: pb.Task, service_id: str = "") -> str:
     Other nodes can open that data too, but must not while the task may run.
 
     No timeout is safe: a successor waits until the task's end is known, or its node is removed.
-    `service_id` is the successor's, whose settings count. By default it is the task's own.
+    `service_id` names the successor's service, whose settings apply. It defaults to the task's service.
     """
     if not task.slot or task.one_off or not task.spec.container_spec.mounts:
         return ""
@@ -150,7 +151,7 @@ def exclude_each_other(one: pb.Task, other: pb.Task) -> bool:
 def _why_once(view: Tables, task: pb.Task) -> str:
     """Says why the task must not run twice; empty if it may.
 
-    It must not if it is a job, or a migration that other services wait for in the last deployed files.
+    This applies to jobs, and to migrations that other services wait for according to the last deployment.
     """
     if task.HasField("job_iteration"):
         return "it is a job"

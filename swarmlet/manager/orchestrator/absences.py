@@ -1,7 +1,7 @@
 """Counts how long each service that others depend on has been missing. `dependencies` acts on the count.
 
-The count is stored, so that a new leader continues it. It is a sum of the short steps between two looks, not
-a difference of two dates: neither the time in which the swarm was off nor a step of the clock counts.
+The count is stored, so that a new leader continues it. It is a sum of the short intervals between polls, not
+the difference of two timestamps, so neither the swarm's downtime nor a clock step counts.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from swarmlet.store.watch import ObjectChange
 
 POLL = timedelta(seconds=1)
 STEP_SECONDS_MAX = 2.0
-"""What counts of the time between two looks."""
+"""The most that one interval between two polls adds to the count."""
 STORED_SECONDS = 10
-"""The count is stored in multiples of this, since each is a write on all managers."""
+"""The count is stored in multiples of this, since each change is a write on all managers."""
 STEADY_SECONDS = 10.0
-"""How long a service serves before its absence is over. One that crashes after each start stays missing."""
+"""How long a service must serve before its count is reset, so that a crash loop does not reset it."""
 
 
 @dataclass
@@ -45,7 +45,7 @@ class _Count:
 
 
 class Absences:
-    """Keys are service ids, and ("needs", id) for what a service depends on."""
+    """Controller that counts absences. Keys are service ids, and ("needs", id) for their dependencies."""
 
     name = "absences"
 
@@ -120,7 +120,7 @@ def _stored(seconds: float) -> int:
 def _from_history(view: Tables, service_id: str) -> pb.Dependencies | None:
     """Returns the dependencies of a service that an older leader has deployed, if its revisions have them.
 
-    Those of all revisions count, since an older `up --no-deps` has recorded none.
+    The dependencies of all revisions are merged, since an older version's `up --no-deps` recorded none.
     """
     recorded = (dependencies_of(revision.deployment) for revision in view.history.revisions_of(service_id))
     known = [dependencies for dependencies in recorded if dependencies is not None]

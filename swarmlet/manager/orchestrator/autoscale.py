@@ -1,8 +1,8 @@
 """Changes the number of replicas of services with autoscaling, by the CPU use of their tasks.
 
-The rules are those of Kubernetes' horizontal pod autoscaler: as many replicas as meet the CPU target, no
-change for a difference of up to a tenth, up at once, and down only to the highest number that was needed
-within the service's window. Keys are service ids.
+The rules are those of Kubernetes' horizontal pod autoscaler. A service gets as many replicas as meet the CPU
+target, with a tolerance of 10%. It scales up at once, but down only to the highest number that was needed
+within its stabilization window. Keys are service ids.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Autoscaler:
         replicas = service.spec.mode.replicated.replicas
         bounds = service.spec.mode.replicated.autoscale
         interval = interval_of(bounds)
-        # A step has the service planned again at once, but the next step needs new measurements.
+        # Scaling requeues the service at once, but the next scaling step needs new measurements.
         clock = ClockSteps(view)
         is_rested = is_over(
             clock.time_of(service, service.autoscale_status.scaled_at) + interval, interval, now
@@ -84,7 +84,7 @@ class Autoscaler:
         bounds = service.spec.mode.replicated.autoscale
         window = timedelta(microseconds=bounds.window_ns // 1_000) or WINDOW
         needed = replicas_for(replicas, bounds.cpu_percent / 100, shares)
-        # A new leader does not know what was right before: it assumes the present number.
+        # A new leader has no earlier samples, so it assumes that the current replicas were needed.
         earlier_samples = self._right.get(service.id, [(now, replicas)])
         samples = [*(sample for sample in earlier_samples if now - window < sample[0]), (now, needed)]
         self._right[service.id] = samples
@@ -142,7 +142,7 @@ def _scale(tx: Transaction, planned: pb.Service, replicas: int, reason: str, now
         changed.spec.mode.replicated.replicas = replicas
         for before in (changed.previous_spec.mode.replicated, changed.last_good.spec.mode.replicated):
             if before.HasField("autoscale"):
-                # A rollback changes what runs, not how much of it is needed.
+                # A rollback changes the revision, but keeps the autoscaled number of replicas.
                 before.replicas = min(max(replicas, before.autoscale.min), before.autoscale.max)
         changed.autoscale_status.message = reason
         changed.autoscale_status.scaled_at.FromDatetime(now)

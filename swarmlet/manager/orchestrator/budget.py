@@ -1,9 +1,9 @@
 """The disruption budget (`--max-unavailable`): the one place that allows a planned stop of a running replica.
 
 A replica is missing unless a task of its slot has run for the monitor time. A running task is stopped only
-if fewer replicas than the limit are missing besides its own. One that does not run may always be replaced.
-Services of one group count each other's replicas. Kubernetes' PodDisruptionBudget is the model, but that
-does not cover updates, and has no monitor time.
+if fewer replicas than the limit are missing besides its own. A task that is not running may always be
+replaced. Services of one group count each other's replicas. The model is Kubernetes' PodDisruptionBudget,
+which however does not cover updates and has no monitor time.
 
 Everything is read from the tasks, so a new leader continues where the old one stopped.
 """
@@ -37,12 +37,12 @@ _NAMES_MAX = 3
 
 
 class Missing(NamedTuple):
-    """A replica that does not count."""
+    """A replica that the budget counts as unavailable."""
 
     awaited: str
     """What has to happen, such as "etcd.1 is back"."""
     is_stalled: bool = False
-    """Whether it has failed or has no node, so that this may never happen."""
+    """Whether the replica has failed or has no node, so that it may never become available."""
     is_running: bool = False
     needs_room: bool = False
     """Whether the scheduler has found no node for it."""
@@ -72,7 +72,7 @@ class Budget:
     def allows_preparing(self, task: pb.Task) -> bool:
         """Whether a successor may be prepared that starts only after the task has stopped.
 
-        It could take the room that a missing replica needs, and then each would wait for the other.
+        The successor could reserve resources that a missing replica needs. The two would then deadlock.
         """
         is_room_short = self.is_set and any(
             missing.needs_room for missing in self.missing_besides([slot_key(task)])
@@ -82,7 +82,7 @@ class Budget:
     def report(self, plan: ReconcilePlan) -> None:
         """Plans to store why a stop waits for the budget. Call this after all slots were planned."""
         if self._is_asked:
-            # Also if the stop was allowed: `spend` may still refuse it.
+            # Requeue even if the stop was allowed: `spend` may still refuse it.
             plan.requeue_at(self._now + POLL_INTERVAL)
         if self._service.budget_wait != (self._wait or pb.BudgetWait()):
             plan.edits.append(_set_wait(self._service.id, self._wait))
@@ -114,7 +114,7 @@ class Budget:
         if not self.is_set or not is_running(task) or _is_lost(self._view, task):
             return None
         if awaits_ports(task):
-            # Like a task that has not passed its health check yet, it has never counted.
+            # Like a task that has not passed its health check yet, this task has never counted as available.
             return None
         others = self.missing_besides([slot_key(task)])
         if len(others) < self.limit:
@@ -139,13 +139,14 @@ class Budget:
     def _why_unsure(self, task: pb.Task) -> pb.BudgetWait | None:
         """Returns a wait while the loss of another replica's node may be undetected; else None.
 
-        Holds a stop back until a node that was lost before the update or the drain began would be Down.
+        A node may have failed just before the update or drain began. The stop is delayed until such a node
+        would have been marked Down.
         """
         replicas = sum(member.spec.mode.replicated.replicas for member in self.members)
         if replicas <= self.limit:
             return None
         period_seconds = heartbeat_period_seconds(self._view.cluster(), len(self._view.nodes))
-        # One more period allows for their jitter, and for storing the state.
+        # One more period allows for heartbeat jitter, and for storing the node's state.
         detection = timedelta(seconds=(MISSED_PERIODS + 1) * period_seconds)
         node = self._view.nodes.get(task.node_id) or pb.Node()
         began = [self._clock.time_of(self._service, self._service.update_status.started_at)]
@@ -213,7 +214,7 @@ def spend(tx: Transaction, task: pb.Task, now: datetime) -> bool:
     if not is_running(task) or _is_lost(tx.view, task):
         return True
     budget = Budget(tx.view, service, now)
-    # The count is of the state before this transaction, so it is good for one stop.
+    # The budget counts replicas as they were before this transaction, so it can allow only one stop in it.
     is_spent = any(
         tx.get(pb.Service, member.id) is not tx.view.services.get(member.id) for member in budget.members
     )
@@ -235,7 +236,8 @@ def until(awaited: Iterable[Missing]) -> str:
 def _monitor_ns(service: pb.Service) -> int:
     """Returns how long a task of the service has to be ready before it counts as available.
 
-    A rollback does not shorten that, or a task of the failed release could count until its next crash.
+    A rollback does not shorten this time. Otherwise a task of the failed release could count as available
+    between its crashes.
     """
     configs = [service.spec.update_config]
     if service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED:

@@ -31,18 +31,19 @@ from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 
 SETTLE = timedelta(seconds=2)
-"""How long a new task runs, at least, before the one that it replaces is given up.
+"""The minimum time that a new task runs before its predecessor is stopped.
 
-Whatever cannot run (a wrong argument, a variable that is missing) ends within its first second or two.
+A misconfigured task, as with a wrong argument or a missing variable, exits within a second or two.
 """
 REPORT_POLL = timedelta(seconds=0.5)
-"""No stored change tells when a node has reported to the leader."""
+"""How often to poll whether a node has reported to the leader. No change in the store signals a report."""
 
 
 class PlanContext:
-    """What every slot of one service is judged by, in one plan.
+    """The state that all slots of one service share during one plan.
 
-    `service` and the tasks of `sort_slot` have their times by the present clock, which `now` is of.
+    The timestamps of `service`, and of the tasks from `sort_slot`, are corrected for clock steps, so they can
+    be compared with `now`.
     """
 
     def __init__(
@@ -73,7 +74,7 @@ class PlanContext:
         self._endpoint = service.spec.endpoint_spec
 
     def node(self, node_id: str) -> pb.Node | None:
-        """The node as this plan first saw it, so that an edit knows why it was planned."""
+        """Returns the node as this plan first saw it, so that edits see the state that led to them."""
         if node_id not in self._nodes:
             self._nodes[node_id] = self.view.nodes.get(node_id)
         return self._nodes[node_id]
@@ -109,8 +110,8 @@ class PlanContext:
     def spares(self, task: pb.Task) -> bool:
         """Whether an outdated task that does not serve keeps its revision until the first batch has passed.
 
-        That is so for the good revision, as long as it runs anywhere. Under a budget, a replica that keeps
-        failing would block the update.
+        This applies to tasks of the last good revision, as long as that revision runs anywhere. It does not
+        apply under a disruption budget, where a replica that keeps failing would block the update.
         """
         return (
             self.awaits_first_batch
@@ -143,7 +144,8 @@ class PlanContext:
     def counts_all_crashes(self) -> bool:
         """Whether a new task's crash counts until the update ends, as it does with the default monitor time.
 
-        Clients store the default beside any other update setting, so its presence says nothing.
+        Clients store the default whenever any other update setting is given, so a stored monitor time does
+        not show that the user chose it.
         """
         return self.monitor == restart.nanoseconds(UPDATE_MONITOR_NS) and not is_rolling_back(self.service)
 

@@ -1,7 +1,7 @@
 """Cron schedules: when the runs of a scheduled job begin.
 
-The service's job status says when the next one is due, so a new leader neither repeats
-nor forgets one. Called by `jobs`, which knows whether the run before has ended.
+The service's job status stores when the next run is due, so a new leader neither repeats nor misses a run.
+Called by `jobs`, which knows whether the previous run has ended.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LATE_MAX = timedelta(minutes=1)
 """A run that begins late by up to this does not count as missed: leaders change, and managers are busy."""
 RUNS_AT_ONCE_MAX = 100
 STEP_BACK_MAX = timedelta(days=1)
-"""After a longer step back, a schedule follows the new date at once."""
+"""If the clock is set back by more than this, a schedule follows the new time at once."""
 
 
 def plan_schedule(

@@ -1,9 +1,9 @@
 """`depends_on` for the tasks that the swarm starts by itself, as after a boot or the loss of a node.
 
-Such a task is prepared, but not started while a service that it depends on is missing. It therefore cannot
-fail for that, and uses up no restart attempt. `absences` counts how long a service has been missing, which
-limits the wait. A task that is started after that uses up no attempt either. The order within a deployment is
-`stack.deployment`'s.
+Such a task is prepared, but not started while a service that it depends on is missing. It therefore neither
+fails nor uses up a restart attempt. `absences` counts how long a service has been missing, which limits the
+wait. A task that is started after this timeout uses up no attempt either. `stack.deployment` orders the
+services within a deployment.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ def has_node(view: Tables, service: pb.Service) -> bool:
 def is_overdue(view: Tables, service: pb.Service) -> bool:
     """Whether a service has been missing for so long that its dependents start without it.
 
-    Servers are switched off and on one after the other. So the time in which the service's node was down
-    does not count against a service that can start again now.
+    Hosts are shut down and booted one after the other. So if the service has a node again, the time during
+    which that node was down does not count.
     """
     absence = service.absence
     return (absence.seconds_with_node if has_node(view, service) else absence.seconds) >= WAIT_SECONDS_MAX

@@ -33,7 +33,7 @@ def members(context: PlanContext, slots: list[SlotUpdate]) -> list[SlotUpdate]:
 
 
 def has_passed(context: PlanContext, slot: SlotUpdate, plan: ReconcilePlan) -> bool:
-    """Whether a slot of the first batch no longer holds the update back. Tolerated failures do not."""
+    """Whether a slot of the first batch no longer blocks the update. A tolerated failure counts as passed."""
     if not _has_started(slot):
         return False
     if slot.failed is not None or not slot.slot.current:
@@ -61,7 +61,7 @@ def has_stayed_up(context: PlanContext, task: pb.Task, duration: timedelta, plan
 
 
 def _has_started(slot: SlotUpdate) -> bool:
-    """Whether the slot has got the new revision, and can show how that fares."""
+    """Whether the slot has got the new revision, and can show whether that revision works."""
     if slot.progress in (Progress.OUTDATED, Progress.IDLE) or slot.has_no_capacity:
         return False
     if not slot.slot.current:

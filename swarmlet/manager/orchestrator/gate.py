@@ -1,8 +1,8 @@
 """The gate of a rollout: a new revision passes `pre_start`, then its canaries, and is then released.
 
-The gate is in the service, so a new leader continues at the same point. It follows the spec, whoever has
-changed that, and no task is made of a spec that it has not seen. Until the release, tasks that are no
-canaries keep their revision, and new ones get the stable one: the revision from before the rollout.
+The gate is stored in the service, so a new leader continues at the same point. The gate reviews every change
+of the spec, whoever made it, and no task is created from an unreviewed spec. Until the release, tasks other
+than canaries keep their revision, and added tasks get the *stable* revision, which ran before the rollout.
 `pre_start` and `rollout` plan the two stages.
 """
 
@@ -31,14 +31,14 @@ from swarmlet.store.updates import after_event
 
 
 def is_due(service: pb.Service) -> bool:
-    """Whether `review` has to come before any other plan: the spec is new, or a user has resumed it."""
+    """Whether `review` must precede any other plan: the spec is new, or a user has resumed the update."""
     return is_unseen(service) or (is_held_back(service) and service.update_status.state not in UNFINISHED)
 
 
 def replicas_due(context: PlanContext) -> int:
     """Returns how many slots the service may fill now. Slots added by an update wait for `pre_start`."""
     service = context.service
-    # Scaling during the update changes the previous spec too, so it does not wait.
+    # Scaling during the update changes the previous spec too, so slots added by scaling do not wait.
     replicas, previous_replicas = (
         spec.mode.replicated.replicas for spec in (service.spec, service.previous_spec)
     )
@@ -77,7 +77,7 @@ def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> p
     """Returns the service with its gate closed for a new revision, unless that revision is a rollback."""
     service = deepcopy(current)
     gate = service.gate
-    # A first deployment has nothing to go back to that has passed.
+    # In a first deployment, no earlier revision has passed the gate, so a rollback must not skip the gate.
     is_first = is_held_back(service) and not gate.HasField("stable")
     if not is_held_back(service):
         if (stable := _stable_of(view, service)) is not None:

@@ -1,9 +1,8 @@
-"""Jobs: tasks that run to their end, in runs.
+"""Orchestrates jobs: services whose tasks run to completion. Each execution of a job is a *run*.
 
-A run begins with the service, with an update, or by the service's schedule
-(`cron`). It has as many slots as completions are asked for or, in a global job, one
-on every node that is fit. A slot is done for good once a task of the run has completed
-in it; a task that fails is followed by another as the restart policy says.
+A run begins when the service is created or updated, or by the service's schedule (`cron`). It has one slot
+for each requested completion or, in a global job, one on every eligible node. A slot is done once a task of
+the run has completed in it. A failed task is replaced according to the restart policy.
 """
 
 from __future__ import annotations
@@ -36,15 +35,15 @@ from swarmlet.store.tables import SlotKey, Tables, slot_key
 
 @dataclass
 class _Run:
-    """A run's slots by how far they are. The others are open: they have no task yet, or have lost it."""
+    """A run's slots, grouped by progress. A slot in no group is open: it has no task yet, or has lost it."""
 
     iteration: int
     done: set[SlotKey] = field(default_factory=set)
     at_work: set[SlotKey] = field(default_factory=set)
     given_up: set[SlotKey] = field(default_factory=set)
-    """Their task failed, and the restart policy wants no other; or the one node for it has no room."""
+    """Abandoned slots: the task failed and may not be restarted, or a global job's node cannot run it."""
     tasks: dict[SlotKey, list[pb.Task]] = field(default_factory=dict)
-    """Those that have not completed."""
+    """The run's tasks that have not completed, by slot."""
 
     def is_open(self, key: SlotKey) -> bool:
         """Whether the slot may get a task in this run: the slot is not done, active or abandoned."""
@@ -69,7 +68,7 @@ def _plan_job(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         if not is_desired_up(task) and is_occupying(task) and context.node_fit(task) is not NodeFit.LOST:
             stopping.add(slot_key(task))
     if superseded := [task for task in past if is_desired_up(task)]:
-        # Their successors are planned once these stops are stored, and wait for their end.
+        # Successors are planned once these stops are stored, and wait until the superseded tasks have ended.
         plan.edits.extend(stop(task.id, context.now) for task in superseded)
         return
     _forget_slots(context, past, plan)
@@ -95,7 +94,7 @@ def _plan_slot(
 ) -> None:
     """Plans one slot of a job's run, and records in `run` whether the slot is active or abandoned."""
     if key in run.done:
-        # These were created while the node of the task that has completed was lost.
+        # The slot's other tasks were created while the completed task's node was unreachable.
         plan.edits.extend(stop(task.id, context.now) for task in tasks if is_desired_up(task))
         return
     slot = sort_slot(context, tasks)
@@ -107,15 +106,15 @@ def _plan_slot(
     task = desired[0]
     is_unreachable = context.node_fit(task) is NodeFit.LOST and not is_terminal(task.status.state)
     if is_unreachable and context.is_global and may_follow(task, slot.tasks):
-        # No other node could take its place, and the next run need not wait for one that may never return.
+        # A global task cannot move, and the next run need not wait for a node that may never return.
         return
     has_no_capacity = (
         context.is_global and task.status.state < pb.TASK_STATE_ASSIGNED and bool(task.status.err)
     )
-    # The next run need not wait for a node that cannot run this one.
+    # The next run need not wait for a node that cannot run this task.
     (run.given_up if has_no_capacity else run.at_work).add(key)
     if is_unreachable and not may_follow(task, slot.tasks):
-        # It may still complete, and must not be started again.
+        # The unreachable task may still complete, and must not be started again.
         return
     if not slot.current and task.status.state < pb.TASK_STATE_RUNNING:
         # A run continues through an update, which may however fix what keeps a task from starting.

@@ -21,7 +21,7 @@ from swarmlet.store.watch import ObjectChange
 
 
 class KnownPorts:
-    """Keys are service ids."""
+    """Controller of known and expected ports. Keys are service ids."""
 
     name = "known-ports"
 
@@ -73,10 +73,10 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
 
 
 def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
-    """Returns the service's known ports after a look at the tasks of its good revision.
+    """Returns the service's known ports, updated from the tasks of its last good revision.
 
-    All tasks that have a node must run. If some cannot be observed or have no node, it takes two others to
-    show that a port is not the leader's alone.
+    Nothing is learned until all assigned tasks run. With several replicas, at least two must have been
+    observed, to show that a port is not open only on the application's leader.
     """
     placed = [task for task in tasks if task.status.state >= pb.TASK_STATE_ASSIGNED]
     observed = [task.status.observed_ports for task in placed if task.status.HasField("observed_ports")]
@@ -88,7 +88,7 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
         # A fault of one replica must not make the service forget its ports.
         return known
     if known.is_tentative and any(map(is_ready, placed)):
-        # The service was scaled up from one replica. The others are standbys if they never open its port.
+        # The service was scaled up from one replica. Added replicas that never open its port are standbys.
         overdue = (task.status for task in placed if task.status.not_ready.is_overdue)
         closed = {port for status in overdue for port in status.closed_ports.ports}
         closed.update(port for replica in observed for port in replica.abandoned)
@@ -97,7 +97,7 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
 
 
 def _with_calls(known: pb.KnownPorts, old_tasks: Sequence[pb.Task]) -> pb.KnownPorts:
-    """Returns a copy of `known` with the ports that were first called on old tasks during an update."""
+    """Returns a copy of `known`, adding the old tasks' ports that first got connections during an update."""
     called = set(known.called).union(*(task.status.observed_ports.called for task in old_tasks))
     updated = deepcopy(known)
     updated.called[:] = sorted(called.intersection(known.listening))

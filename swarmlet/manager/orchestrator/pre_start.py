@@ -1,8 +1,8 @@
 """The first stage of a rollout: its `pre_start` steps run as one-off tasks, one after the other.
 
-A step's task is created in the same transaction that notes it in the gate, and only when all earlier ones
-of the service are known to have ended: no leader runs a step a second time beside the first. A step that
-fails is not repeated until a user deploys again, unless its node has rejected it and another may take it.
+A step's task is created in the same transaction that records it in the gate, and only when all earlier step
+tasks of the service are known to have ended. So no leader runs a step twice concurrently. A failed step is
+not retried until a user deploys again, unless its node has rejected it and another node may accept it.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def _watch(context: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> N
     if task.HasField("running_since"):
         since, verb = task.running_since, "end"
     else:
-        # A short limit is not meant for pulling the image.
+        # A short timeout must not cut off the image pull.
         since, verb, limit_ns = task.created_at, "start", max(limit_ns, PRE_START_TIMEOUT_NS)
     if status.state == pb.TASK_STATE_COMPLETE:
         plan.edits.append(_succeed(context))
@@ -87,7 +87,7 @@ def _watch(context: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> N
     elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(context, task.node_id, plan):
         plan.edits.append(_fail(context, f"it {_unknown(context, task)}"))
     elif is_to_run(task.desired_state) and _has_passed(context, time_of(since), nanoseconds(limit_ns), plan):
-        # It fails once it has stopped: the agent then reports its output.
+        # The step is failed only after its task has stopped, when the agent reports the task's output.
         plan.edits.append(stop(task.id, context.now))
 
 

@@ -1,16 +1,16 @@
-"""Gives up the tasks of lost nodes, and deletes those of removed services and history beyond the limit.
+"""Orphans the tasks of lost nodes, and deletes the tasks of removed services and surplus task history.
 
-A task is deleted once it is meant to be removed and has stopped (or was never assigned to a node). Of each
-slot the newest tasks that ended stay, as many as the cluster's task history says; more when the restart
-policy counts them, and at least one as long as an update needs to see which task was replaced. The
-completed tasks of a job's run stay until there is another run, and excused rejections while they are
-remembered (`rules.rejections`).
+A task is deleted once it is meant to be removed and has stopped (or was never assigned to a node). Each slot
+keeps its newest ended tasks, up to the cluster's task history limit. It keeps more if the restart policy
+counts them, and at least one while an update needs to see which task was replaced. The completed tasks of a
+job's run stay until the next run. Rejected tasks stay while they show which nodes cannot run the service
+(`rules.rejections`).
 
 A service that is scaled to 0 keeps its history until it starts again, so that users can read its logs. Those
 tasks have the desired state REMOVE, and so they count as no replica.
 
-Keys: a slot's key; ("service", id) for all slots of a service, or of all services if the id is empty, when
-less may be kept of them; ("node", id) for a node that is down or was removed.
+Keys are slot keys, ("node", id) for a node that is down or removed, and ("service", id) for all slots of a
+service whose history may have to shrink. An empty service id means all services.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from swarmlet.store.watch import ObjectChange
 
 HISTORY_DEFAULT = 5
 ORPHANED_AFTER = timedelta(hours=24)
-"""How long a node is down before its tasks are given up (SwarmKit's)."""
+"""How long a node is down before its tasks are orphaned, as in SwarmKit."""
 ORPHANED_MESSAGE = "Task belonged to a node that has been deleted"
 
 
@@ -43,7 +43,7 @@ class Reaper:
     name = "reaper"
 
     def __init__(self) -> None:
-        # Of this term of leadership: under a new leader, every node has the full time to come back.
+        # Kept only for this leader's term: under a new leader, every node gets the full time to return.
         self._down_since: dict[str, datetime] = {}
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
@@ -162,7 +162,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
     if 0 <= kept < len(history):
         history.sort(key=age_order)
         attempts = service.spec.task_template.restart_policy.max_attempts
-        # The restart policy counts these, even if many others had to leave drained nodes since.
+        # Keep the attempts that the restart policy counts, even if drains have added many newer tasks.
         counted = [task.id for task in history if attempts and is_attempt(task)][-attempts - 1 :]
         needed = {*counted, *_excused_rejections(service, tasks)}
         forgotten += (task for task in history[: len(history) - kept] if task.id not in needed)

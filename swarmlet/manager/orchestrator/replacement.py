@@ -1,8 +1,8 @@
 """Replaces a slot's old task by a new one, while both are desired.
 
-The old one goes on until the new one was ready for a moment. If it has to stop before the new one
-starts (`Task.takes_place_of`: `placement.overlap` says so, or the node lacks room for both), it
-goes on until the new one is prepared: an image that cannot be pulled then causes no downtime.
+The old task keeps running until the new task has been ready for a moment. Sometimes the old task has to stop
+first (`Task.takes_place_of`), because `placement.overlap` requires it or the node lacks resources for both.
+It then runs until the new task is prepared, so an image that cannot be pulled causes no downtime.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from swarmlet.placement.overlap import Act
 from swarmlet.rules.slot_tasks import SlotTasks, age_order, ended_by_itself
 
 OVERLAP_MAX = timedelta(seconds=10)
-"""How long both run, at most, when no other slot waits for its turn in the update."""
+"""The longest time that an old task runs beside its ready successor, if no other slot awaits its update."""
 LEAVE_WAIT_MAX = timedelta(minutes=2)
-"""How long a task that has to leave its node serves on until its successor is ready elsewhere."""
+"""How long a task that has to leave its node keeps serving while its successor is not ready."""
 
 
 def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
@@ -44,7 +44,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
     replaced = slot.outdated if slot.current else []
     serving = [task for task in replaced if context.is_up(task)]
     if slot.current or not context.is_rolling or context.awaits_first_batch:
-        # Else the update is about to give the slot its new task: one is enough to serve until then.
+        # Otherwise the update is about to create the slot's new task, and one old task suffices until then.
         serving += (task for task in (*others, *replaced) if context.serves_while_leaving(task))
     old = next(iter(serving), None)
     if (
@@ -54,7 +54,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
         and context.is_up(old)
         and not _has_taken_over(context, new)
     ):
-        # While the update is paused, its tasks do not replace one that serves.
+        # While the update is paused, a new task does not replace an old task that serves.
         return old, None
     return new, old
 
@@ -74,8 +74,8 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
         return False
     is_leaving = context.node_fit(old) is NodeFit.LEAVING
     if is_leaving and (new.takes_place_of or context.serves_while_leaving(new)):
-        # If the old one has to stop first, it leaves a drained node at once. If both have to leave their
-        # nodes, one is enough to serve until the next one runs.
+        # An old task that has to stop first leaves a drained node at once. If both tasks have to leave their
+        # nodes, the new task alone serves until its own successor runs.
         return False
     if not context.is_healthy(new) or is_unhealthy(new):
         return not is_leaving or _may_leave_later(context, new, plan)
@@ -95,7 +95,8 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
         and new.status.err
         and is_allocated(context.view, context.service)
     ):
-        # The networks have no address for both. A rebalance is not worth a gap.
+        # The networks lack addresses for both tasks, so the old task stops first. A rebalance is not worth
+        # that downtime.
         return bool(new.moves_from)
     if not new.takes_place_of or not _is_prepared(context, new) or context.takeovers_left <= 0:
         return True
@@ -103,7 +104,7 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
         # The new task could not start yet.
         return True
     if not context.budget.allows(old):
-        # Before the count: the takeover of another slot may be what the budget waits for.
+        # Return without using up a takeover: the budget may be waiting for another slot's takeover.
         return True
     context.takeovers_left -= 1
     return False
@@ -126,8 +127,8 @@ def _is_prepared(context: PlanContext, task: pb.Task) -> bool:
 def count_takeovers(context: PlanContext, slots: Iterable[SlotTasks]) -> None:
     """Sets how many more slots may now be without a running task because of an update.
 
-    The update begins with no more slots at a time than that. But slots whose new image was missing when
-    their turn came are all prepared at the moment when it is there.
+    The rollout already limits how many slots it begins at a time. But if the new image was missing, many
+    slots may be waiting for it, and all their tasks become prepared at once when the image appears.
     """
     changing = sum(_is_changing(context, slot) for slot in slots)
     context.takeovers_left = (context.update_config.parallelism or len(context.view.tasks)) - changing
@@ -135,7 +136,7 @@ def count_takeovers(context: PlanContext, slots: Iterable[SlotTasks]) -> None:
 
 def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
     """Whether the slot is amid a stop-first takeover: no old task is up, and the new task is starting."""
-    # The new task may be of an update that this one has overtaken.
+    # The new task may belong to an update that the current update has superseded.
     new = next(iter(slot.current or slot.outdated), None)
     if new is None or any(context.is_up(task) for task in slot.outdated if task is not new):
         return False
@@ -145,8 +146,8 @@ def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
 def can_overlap_successor(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
     """Whether a task that has to leave its node runs until its successor does, as in an update.
 
-    Not after a successor has failed: the next ones are restarted as always. Nor while the task that it
-    replaces still serves.
+    False after a successor has failed: later successors are ordinary restarts. Also false while the leaving
+    task's own predecessor still serves.
     """
     if not context.serves_while_leaving(leaving):
         return False

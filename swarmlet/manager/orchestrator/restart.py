@@ -1,9 +1,9 @@
-"""The restart policy: when a task that ended is replaced in its slot. `slot_tasks.may_follow` says whether.
+"""The restart policy: how long the successor of an ended task waits before it starts.
 
-Everything is derived from the slot's tasks in the store, so that a new leader continues the count of the old
-one. The rules are SwarmKit's (manager/orchestrator/restart), with two exceptions: if a task loses its node,
-that does not count as an attempt, and its successor starts without delay. If the policy has a maximum
-delay, delays grow while tasks keep ending.
+`slot_tasks.may_follow` decides whether there is a successor. Everything is derived from the slot's stored
+tasks, so a new leader continues the restart count. The rules are SwarmKit's (manager/orchestrator/restart),
+with two exceptions. First, the loss of a node does not count as an attempt, and the successor starts without
+delay. Second, if the policy has a maximum delay, consecutive restarts back off exponentially.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.rules.slot_tasks import ended_by_itself
 
 GROWING_DELAY_NS_MIN = 10**9
-"""A shorter delay grows from this."""
+"""The base of the exponential backoff if the policy's delay is shorter than this."""
 
 
 def delay_before(restarts: int, policy: pb.RestartPolicy) -> timedelta:
@@ -45,6 +45,7 @@ def restarts_after(ended: pb.Task) -> int:
 
 
 def nanoseconds(count: int) -> timedelta:
+    """Converts a number of nanoseconds to a timedelta."""
     return timedelta(microseconds=count / 1000)
 
 

@@ -54,7 +54,7 @@ def plan_rollout(
 ) -> Iterator[None]:
     """Adds to `plan` the next steps of the service's update, and its beginning and end.
 
-    Looks at one slot in each step.
+    Yields after classifying each slot, so that planning may pause.
     """
     if context.is_paused or context.service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         return
@@ -206,7 +206,7 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
             plan.requeue_at(no_node_until(context, slot.task))
         if slot.progress is Progress.IDLE:
             busy += 1
-            # It may still run, on a node that it has to leave.
+            # The slot's task may still be running, on a node that it has to leave.
             if can_overlap_successor(context, slot.task, slot.slot) or context.budget.allows(slot.task):
                 plan.edits.append(_replace(context, slot))
         elif slot.progress is Progress.CHANGING or _awaits_readiness(slot):
@@ -232,7 +232,7 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
 
 
 def _awaits_readiness(slot: SlotUpdate) -> bool:
-    """Whether the slot's new task is unhealthy, has a closed port, or has never accepted.
+    """Whether the slot's new task is unhealthy, has a closed port, or has never accepted a connection.
 
     A task that is only busy does not hold the update back.
     """

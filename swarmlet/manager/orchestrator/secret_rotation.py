@@ -1,7 +1,7 @@
 """Gives a rotated secret to the tasks that a canary holds back, without releasing the canary's revision.
 
-They must not keep a password that is no longer valid. The canaries get the new data first; once they have
-run for the monitor time, the stable revision gets it, and its tasks are replaced.
+These tasks must not keep a password that is no longer valid. The canaries get the new secret first. Once they
+have run for the monitor time, the stable revision gets the secret too, and its tasks are replaced.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
         elif not is_over(time_of(ready_since(task)) + pause, pause, context.now):
             busy += 1
             plan.requeue_at(time_of(ready_since(task)) + pause)
-    # Those that the old data no longer lets run come first.
+    # Tasks that can no longer run with the old secret are replaced first.
     waiting.sort(key=lambda slot: context.is_up(slot.outdated[0]))
     allowed = (slot for slot in waiting if context.budget.allows(slot.outdated[0]))
     parallelism = context.update_config.parallelism or len(slots)

@@ -32,17 +32,17 @@ from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import ObjectChange
 
 NEW_SLOTS_PER_PASS_MAX = 2_000
-"""Bounds the time of one pass; the rest follows in the next."""
+"""Limits the duration of one pass. The remaining slots are created in the next pass."""
 
 ContextOf = Callable[[pb.Service], PlanContext]
 
 
 @dataclass
 class ServiceController:
-    """Controller of the services of some modes.
+    """Controller of the services whose mode is in `modes`.
 
-    Keys are service ids, ("node", id) for what a node's change does to them, and ("volume", name) for tasks
-    that wait until others no longer use a volume.
+    Keys are service ids, ("node", id) for the slots on a node that has changed, and ("volume", name) for
+    tasks that wait until other tasks release a volume.
     """
 
     name: str
@@ -50,7 +50,7 @@ class ServiceController:
     is_own: Callable[[pb.Task], bool]
     """Whether a task belongs to a service of these modes."""
     plan_service: Callable[[PlanContext, ReconcilePlan], Iterator[None]]
-    """Adds to the plan in steps. All slots are judged by their tasks at the beginning."""
+    """Adds to the plan in steps. All steps see the service's tasks as they were before the first step."""
     plan_node: Callable[[Tables, str, ContextOf, ReconcilePlan], None]
     has_reported: HasReported = assume_reported
 
@@ -97,7 +97,7 @@ class ServiceController:
             plan.edits.append(gate.review(context.service.id, context.now))
             return
         plan_pre_start(context, plan)
-        # In a first deployment, no task is made before the steps have succeeded.
+        # In a first deployment, no replica is created before the `pre_start` steps have succeeded.
         if not context.is_held_back or context.service.gate.HasField("stable"):
             plan.gradual = self.plan_service(context, plan)
 
@@ -123,7 +123,8 @@ def _slot_inputs(task: pb.Task) -> object:
 def _progress(task: pb.Task) -> int:
     """Returns the task's state, reduced to what planners distinguish.
 
-    Until a task starts, planners only ask whether one that has to wait has a node, and is prepared.
+    Before STARTING, the state matters only for a task with the desired state READY: planners check whether
+    that task is assigned, and whether it is prepared.
     """
     state = task.status.state
     if state >= pb.TASK_STATE_STARTING or task.desired_state != pb.TASK_STATE_READY:
@@ -164,12 +165,12 @@ def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, 
         context = contexts.setdefault(service_id, context_of(service))
         slot = sort_slot(context, view.tasks.find("slot", key))
         if slot.newest.one_off:
-            # An earlier step on this node may be what the next one waits for.
+            # The next `pre_start` step may be waiting for an earlier step on this node.
             services_to_plan.update([service_id] if _is_at_gate(service) else [])
             continue
         if context.is_updating or slot.outdated or _is_at_gate(service) or context.budget.is_set:
-            # The update may have to replace what the node has lost, and may be waiting for its delay.
-            # Tasks from before an update may be outdated because of a label that is only required since.
+            # The update may have to replace the node's lost tasks, and may be waiting for its delay. A change
+            # of the node's labels can also make older tasks outdated, if a constraint was added after them.
             services_to_plan.add(service_id)
         else:
             plan_slot(context, slot, plan)
@@ -219,7 +220,7 @@ def _superfluous(
     """Returns the slots to remove: idle ones first, then those on the fullest nodes, then the highest.
 
     While an update is paused, the slots without the good revision come before all others.
-    Replicas with an identity go from the highest down: their peers know them by their numbers.
+    Replicas with an identity are removed highest slot first: their peers know them by their slot numbers.
     """
     if count <= 0:
         return []
@@ -253,7 +254,7 @@ def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan
             if _is_at_gate(service) or any(
                 is_desired_up(task) and context.revision.is_outdated(task) for task in tasks
             ):
-                # After a pause, the node takes part in updates again: all of the service is planned.
+                # A node that is no longer paused takes part in updates again, so plan the whole service.
                 plan.others.append(service.id)
             elif slot := _slot_of_node(context, node_id, tasks, plan):
                 plan_slot(context, slot, plan)
@@ -281,17 +282,17 @@ def _slot_of_node(
     """
     node = context.node(node_id)
     if node is None:
-        # No task will ever follow there, and so none would push these out of the history.
+        # A removed node gets no new tasks, so the history limit would never delete its old tasks.
         remove_all(context, tasks, plan)
         return None
     if not _may_run_on(context, node, tasks):
         plan.edits.extend(retire(context, task) for task in tasks if is_desired_up(task))
         return None
     if any(task.may_return for task in tasks):
-        # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
+        # The node is back, and `manager.returning_tasks` is about to decide whether to reinstate its task.
         return None
     if availability_for(node, context.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
-        # What runs stays, what ended is not started again until the node takes new tasks.
+        # Running tasks stay on a paused node. Ended tasks are not restarted until the node is active again.
         plan.edits.extend(
             stop(task.id, context.now)
             for task in tasks

@@ -1,9 +1,8 @@
 """Plans one slot of a service: its current task, and the replacement of one that ended or must move.
 
-A slot is a number (replicated) or a node (global). It has at most one task that is
-wanted up, or two while a new one takes over from the old (`replacement`). Called by
-the service planners; says nothing about how many slots there are, nor about the order
-of an update (`rollout`).
+A slot is a number (replicated) or a node (global). It has at most one desired task, or two while a new task
+takes over from the old task (`replacement`). The service planners call this module. It decides neither the
+number of slots nor the order of an update (`rollout`).
 """
 
 from __future__ import annotations
@@ -91,12 +90,13 @@ def _start_when_due(
     earlier = (*slot.tasks, *leftovers(context.view, data_of(task)))
     predecessors = [other for other in earlier if other.id != task.id and is_occupying(other)]
     if predecessors and task.status.state < pb.TASK_STATE_ASSIGNED:
-        # Which tasks it has to wait for depends on its node.
+        # Which predecessors the task has to wait for depends on the node that it gets.
         return
     if beside is not None and task.takes_place_of:
         return
     if predecessors and why_held(context.view, task):
-        # This may take days. A task without a node says why it waits, and keeps no room.
+        # The wait may take days. Replace the task by an unassigned task, which shows why it is pending and
+        # reserves no resources.
         plan.edits.append(replace(context, task, like=task, is_canary=context.is_held_back))
         return
     if len(predecessors) == 1 and _has_overlapped(context, task, predecessors[0], slot):
@@ -114,7 +114,7 @@ def _start_when_due(
 def _waits_for_dependency(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> bool:
     """Whether `depends_on` keeps the task from starting. Plans to store the awaited service's name."""
     if task.status.state < pb.TASK_STATE_ASSIGNED:
-        # It may get a node only at the next boot, when its dependencies are missing.
+        # The task may get a node only at the next boot, when its dependencies are missing.
         return bool(context.service.dependencies.needs)
     if task.awaited_service != context.awaited_service:
         plan.edits.append(note_wait(task.id, context.awaited_service))
@@ -140,7 +140,7 @@ def waits_until(context: PlanContext, task: pb.Task, predecessor: pb.Task) -> da
     until = max(time_of(task.created_at), time_of(predecessor.updated_at)) + longest
     if not is_over(until, longest, context.now):
         return until
-    # Only the predecessor's node can say that it has made room, and no longer writes to a volume.
+    # Only the predecessor's node can confirm that the predecessor has released its resources and volumes.
     needs_its_place = is_same_node and (not is_scaled_away or bool(data_of(task) & data_of(predecessor)))
     has_to_wait = needs_its_place or exclude_each_other(task, predecessor)
     return context.now + STOP_WAIT_MAX if has_to_wait else None
@@ -181,7 +181,7 @@ def _follow(
 ) -> None:
     """Replaces the slot's task, which has ended or cannot stay on its node, if another one may follow.
 
-    `beside` is the task that it was to take over from.
+    `beside` is the slot's old task, which `ended` was meant to replace, if the old task keeps running.
     """
     fit = context.node_fit(ended)
     if context.is_global and fit is not NodeFit.FITS:
@@ -190,12 +190,12 @@ def _follow(
     is_outdated = bool(slot.outdated) and ended is slot.outdated[0]
     is_spared = is_outdated and context.spares(ended)
     if is_outdated and context.is_rolling and not is_spared:
-        # The rollout replaces it by the new revision at once; nothing is gained by a delay.
+        # The rollout gives the slot the new revision at once; a restart delay would gain nothing.
         return
     lost_its_node = fit is not NodeFit.FITS or ended.status.state == pb.TASK_STATE_ORPHANED
     is_due = restart.start_is_due(ended, context.now)
     if not is_due and not lost_its_node:
-        # It failed while it was being prepared: the rest of its delay keeps the slot from restarting at once.
+        # The task failed while being prepared. Wait out its delay, so that the slot does not restart at once.
         plan.requeue_at(time_of(ended.start_after))
         return
     is_followed = may_follow(ended, slot.tasks)
@@ -210,7 +210,7 @@ def _follow(
         delay = restart.delay_before(restarts, ended.spec.restart_policy)
         start_after = context.now if lost_its_node else context.now + delay
     else:
-        # Its own delay is not over: its successor waits for the rest.
+        # The ended task's restart delay is not over, so its successor waits for the remainder.
         restarts, start_after = ended.restarts, time_of(ended.start_after)
     plan.edits.append(
         replace(
@@ -273,12 +273,13 @@ def replace(
 ) -> None:
     """Creates a task in the slot of `old`; its desired state is READY first if it has to wait.
 
-    With `keep_revision` it has the old task's revision, because the service's present one is not trusted at
-    the moment. The same applies while an update is paused, and behind a gate unless `is_canary` is set.
+    With `keep_revision`, the new task gets the old task's revision, because the service's current revision is
+    not trusted yet. The same applies while an update is paused, and behind a gate unless `is_canary` is set.
+    `like` is a task whose revision the new task gets instead, and `node_id` is the node that it must run on.
+
     With `stop_old`, the old task is shut down too. `waits_for` is the id of the task that has to stop before
-    the new task starts: see `Task.takes_place_of`. `like` is a task whose revision the new task gets instead,
-    and `node_id` the node that the new task must run on. `ignores_budget` is for a user who
-    has asked for this very stop, as for a backup.
+    the new task starts: see `Task.takes_place_of`. `ignores_budget` is for a stop that a user has explicitly
+    requested, as for a backup.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
@@ -291,10 +292,10 @@ def replace(
     elif context.service.update_status.state == pb.UPDATE_STATE_PAUSED and context.revision.is_outdated(
         current
     ):
-        # Not in a paused rollback: outdated tasks then have the revision that had to be rolled back.
+        # A paused rollback is excluded: its outdated tasks have the revision that had to be rolled back.
         keep_revision = True
         if like is None and context.fallback is not None and context.is_good(current):
-            # Unlike the old task, it has the placement rules that were changed during the update.
+            # Unlike the old task, the fallback has the placement rules that were changed during the update.
             like = numbered_model(context.fallback, service, [current])
     if is_desired_up(old):
         if not is_desired_up(current) or tx.fills(slot_key(current)):
@@ -308,7 +309,7 @@ def replace(
     known = (tx.get(pb.Task, task.id) for task in tx.view.tasks.find("slot", slot_key(old)))
     slot = [task for task in known if task is not None]
     if sum(map(is_desired_up, slot)) > 1:
-        # Another plan has created its successor already.
+        # Another plan has already created the old task's successor.
         return
     task = new_task(
         tx,
@@ -352,7 +353,7 @@ def fill(
 ) -> None:
     """Creates a task for a slot that has none now; `tasks` are the slot's earlier tasks.
 
-    `run` is the iteration of a job that it belongs to.
+    For a job, `run` is the iteration that the new task belongs to.
     """
     service = tx.get(pb.Service, context.service.id)
     if service is None or is_unseen(service) or not slot_is_free(tx, service.id, number, node_id):

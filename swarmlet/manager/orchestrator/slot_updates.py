@@ -46,7 +46,7 @@ class SlotUpdate:
     task: pb.Task
     """The slot's new task, or else the task that the update will replace."""
     is_replaced: bool = False
-    """Whether it had a task of another revision before."""
+    """Whether the slot had a task of another revision before."""
     reached_at: datetime | None = None
     """When a new task was first ready in the slot, or failed to be."""
     failed: pb.Task | None = None
@@ -54,9 +54,9 @@ class SlotUpdate:
     replaced: pb.Task | None = None
     """The old task, if it still runs although the new one does too."""
     has_no_capacity: bool = False
-    """Whether no node has room for the slot's task, nor had before the update."""
+    """Whether no node has room for the slot's task, and none had room before the update either."""
     is_tried_again: bool = False
-    """Whether none of its new tasks has run or ended since the update was resumed, but some had before."""
+    """Whether new tasks ran or ended in the slot before the update was resumed, but none has since."""
 
 
 def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
@@ -80,7 +80,7 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
     if slot.current:
         new = slot.current[0]
         if waits_for_node(new) and slot.is_replaced and _had_no_node(context, slot):
-            # There was no room for it before the update either: no reason to hold the update up.
+            # The slot had no node before the update either, so it does not block the update.
             return SlotUpdate(slot, Progress.DONE, new, has_no_capacity=True)
         is_tried_again = slot.is_replaced and bool(reached_earlier) and not reached_in_update
         progress = Progress.DONE if reached else slot.progress(context.is_healthy)
@@ -94,10 +94,10 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
             slot, progress, new, slot.is_replaced, reached_at, failed, replaced, is_tried_again=is_tried_again
         )
     if recent and ended_by_itself(slot.newest) and _was_tried(context, slot.newest):
-        # Tried, failed and given up: the old task, if there still is one, goes on.
+        # The new task failed and is not restarted. The old task, if there still is one, keeps running.
         return SlotUpdate(slot, Progress.DONE, slot.newest, True, ended_at(slot.newest), failed)
     if recent and not slot.outdated and context.awaits_first_batch and has_failed(slot.newest):
-        # Its restart policy gave up before the update was resumed. Trying here again costs no good replica.
+        # The slot ran out of restarts before the update was resumed. A retry here costs no good replica.
         return SlotUpdate(slot, Progress.IDLE, slot.newest)
     return SlotUpdate(
         slot, slot.progress(context.is_healthy), slot.outdated[0] if slot.outdated else slot.newest
@@ -123,19 +123,19 @@ def _had_no_node(context: PlanContext, slot: SlotTasks) -> bool:
 def is_of_update(context: PlanContext, task: pb.Task) -> bool:
     """Whether a task that is up to date belongs to the present update.
 
-    Scaling, a label and the like make spec versions of their own, and the update goes on through them.
+    Changes such as scaling or a new label raise the spec version too, so one update can span several.
     """
     first = context.service.update_status.first_spec_version or context.service.spec_version.index
     return context.is_held_back or task.spec_version.index >= first
 
 
 def _was_tried(context: PlanContext, ended: pb.Task) -> bool:
-    """Whether the task ended in this update: what ended before a paused one was resumed does not count."""
+    """Whether the task ended in this update. If the update was resumed, only the time since then counts."""
     status = context.service.update_status
     if not is_of_update(context, ended) or status.state == pb.UPDATE_STATE_NONE:
         return False
     began = time_of(status.started_at)
-    # A beginning in the future was written by a clock that has been set back since.
+    # A start time in the future was written by a clock that has been set back since.
     return ended_at(ended) >= began or began > context.now + CLOCK_SLACK
 
 
@@ -144,7 +144,7 @@ def _has_failed(context: PlanContext, task: pb.Task) -> bool:
     if _has_no_node(context, task) or is_overdue(task, context.service):
         return True
     if task.evicted and not is_terminal(task.status.state):
-        # It fails once it has drained and stopped, and the update must not continue meanwhile.
+        # An evicted task fails only after it has drained and stopped. The update must not continue meanwhile.
         is_monitored = time_of(task.updated_at) - time_of(ready_since(task)) <= context.monitor
         return context.is_held_back or context.counts_all_crashes or is_monitored
     if not ended_by_itself(task) or is_finally_complete(task) or is_periodic_run(task):

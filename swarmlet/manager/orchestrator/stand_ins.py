@@ -1,6 +1,6 @@
-"""When a task may stand in for one on a node that is down, which may well be running still.
+"""Decides when a stand-in may start for a task whose node is down, and which may still be running.
 
-`manager.returning_tasks` decides which of the two stays when the node is back.
+`manager.returning_tasks` decides which of the two tasks stays when the node is back.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ STAND_IN_DELAY = timedelta(seconds=30)
 
 
 def absent_tasks(view: Tables, task: pb.Task) -> list[pb.Task]:
-    """Returns the slot's tasks that may return with their nodes, with times by the present clock."""
+    """Returns the slot's tasks that may return with their nodes, with times corrected for clock steps."""
     if not view.tasks.count("may_return", task.service_id):
         return []
     clock = ClockSteps(view)
@@ -61,7 +61,7 @@ def why_held(view: Tables, task: pb.Task) -> str:
 def awaited_until(view: Tables, absent: pb.Task, node: pb.Node) -> datetime | None:
     """Returns when a task may start in place of one on a node that is down; None if at once.
 
-    It makes no difference whether `absent` was told to stop: its node may not have heard that.
+    The wait applies even if `absent` was already being stopped: its node may not have received that change.
     """
     reason = why_no_stand_in(view, absent)
     # Sticky volumes have a wait of their own.

@@ -1,6 +1,6 @@
 """Queries and edits of single tasks, shared by the orchestrators.
 
-Pure functions of the view, and edits that check again what they rely on.
+Queries are pure functions of the view. Edits check their preconditions again in the transaction.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 
 CLOCK_SLACK = timedelta(minutes=1)
-"""How far the clocks of two leaders, or of one before and after a correction, may be apart to be believed."""
+"""The tolerated clock skew between two leaders, or on one leader before and after a clock correction."""
 
 NOT_ASSIGNED_MESSAGE = "shut down before it was assigned to a node"
 
@@ -42,9 +42,9 @@ class NodeFit(Enum):
 
     FITS = auto()
     LEAVING = auto()
-    """The node is drained, or no longer satisfies the task's constraints: it still stops tasks itself."""
+    """The node is drained, or no longer satisfies the task's constraints. Its agent can still stop tasks."""
     LOST = auto()
-    """The node is down or removed: nothing will be heard from it soon."""
+    """The node is down or removed, so no status reports can be expected from it soon."""
 
 
 def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
@@ -104,8 +104,8 @@ def time_of(stamp: Timestamp) -> datetime:
 def is_over(end: datetime, duration: timedelta, now: datetime) -> bool:
     """Whether a wait of `duration` that ends at `end` is over.
 
-    It also counts as over if more than `duration` is left: then `end` is of a clock that was ahead, and
-    whose step no leader has seen, as across a reboot.
+    The wait also counts as over if more than `duration` plus CLOCK_SLACK is left. `end` was then written by a
+    clock that was ahead, and no leader has recorded the clock step, as happens across a reboot.
     """
     remaining = end - now
     return remaining <= timedelta(0) or remaining > duration + CLOCK_SLACK
@@ -129,9 +129,9 @@ def new_task(
 ) -> pb.Task:
     """Builds a task of the service's current revision, or that of `like`. The caller stores the task.
 
-    `run` is the iteration that a job's task is of. One that `has_to_wait` is prepared
-    ahead: see `start_prepared`. It is PENDING if it can have its addresses, which are taken in the
-    same transaction, and else NEW: then it waits for the allocator.
+    For a job, `run` is the task's iteration. With `has_to_wait`, the task is only prepared until
+    `start_prepared` starts it. The task is PENDING if its addresses can be allocated in this transaction.
+    Otherwise it is NEW, and waits for the allocator.
     """
     spec = service.spec
     if like is None:
@@ -172,10 +172,10 @@ def next_sequence(view: Tables, task: pb.Task) -> int:
 
 
 def _complete_image(task: pb.Task, service: pb.Service) -> None:
-    """Gives the task the service's present login for its image, and names the image of a rollback."""
+    """Sets the task's registry credentials to the service's current ones, and sets its `rollback_image`."""
     container = task.spec.container_spec
     present, previous = (spec.task_template.container_spec for spec in (service.spec, service.previous_spec))
-    # The login of the task that this one is like may have expired.
+    # Credentials that were copied from an earlier task may have expired.
     logins = (candidate.pull_auth for candidate in (present, previous) if candidate.image == container.image)
     if login := next(logins, b""):
         container.pull_auth = login
@@ -244,7 +244,7 @@ def start_prepared(tx: Transaction, task_id: str, missing_service: str = "") -> 
 
 
 def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> bool:
-    """Whether no task of the slot is wanted up, nor about to be made by this transaction."""
+    """Whether the slot has no desired task, either in the store or created by this transaction."""
     key = slot_key(pb.Task(service_id=service_id, slot=slot, node_id=node_id))
     # Several keys of one round may plan the same task.
     return not tx.fills(key) and not any(is_desired_up(task) for task in tx.view.tasks.find("slot", key))
@@ -255,7 +255,7 @@ def unchanged_service(tx: Transaction, planned: pb.Service) -> pb.Service | None
     current = tx.get(pb.Service, planned.id)
     if current is None or current.spec != planned.spec or current.job_status != planned.job_status:
         return None
-    # Plans have the service's times by the present clock.
+    # The timestamps of `planned` are corrected for clock steps, so compare with a corrected copy.
     moved = ClockSteps(tx.view).service(current)
     if moved.gate != planned.gate or moved.update_status != planned.update_status:
         return None

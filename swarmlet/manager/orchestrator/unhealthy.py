@@ -1,8 +1,8 @@
-"""Decides when an unhealthy task is evicted: one of a service at a time.
+"""Decides when unhealthy tasks are evicted: one task at a time in each service.
 
 Replicas often fail their health checks together, for a cause that no restart removes, such as a database that
-is down. So the next task is evicted only when the last one's successor is ready. The others keep running, get
-the connections if no task is ready, and may recover.
+is down. So the next task is evicted only when the successor of the last evicted task is ready. The other
+unhealthy tasks keep running, get the connections if no task is ready, and may recover.
 
 This controller only sets `Task.evicted`. The dispatcher drains the task, its agent ends it as Failed, and the
 restart policy replaces it. Everything is read from the tasks, so a new leader continues the sequence.
@@ -23,7 +23,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
 
 ISOLATED_AFTER = timedelta(minutes=2)
-"""A task that is unhealthy for this long while another is ready has a fault of its own, and waits no longer.
+"""A task that is unhealthy for this long while another task is ready has a fault of its own, and is evicted.
 
 Otherwise one slot that can never start would keep all others from being repaired.
 """
@@ -32,7 +32,7 @@ POLL_INTERVAL = timedelta(seconds=1)
 
 
 class UnhealthyTasks:
-    """Keys are service ids."""
+    """Controller that evicts unhealthy tasks. Keys are service ids."""
 
     name = "unhealthy-tasks"
 
@@ -78,7 +78,8 @@ def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
     if not due and not changing:
         due = unhealthy[:1]
     if not due and ready and context.is_updating and not any(task.evicted for task in changing):
-        # An update always has a slot that changes, and must learn of its failures before it continues.
+        # Some slot is always changing during an update. Evict anyway: the update must see the failures of its
+        # new tasks before it continues.
         due = [task for task in unhealthy if not context.revision.is_outdated(task)][:1]
     plan.edits.extend(_evict(task.id) for task in due)
 

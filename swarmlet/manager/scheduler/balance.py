@@ -1,9 +1,9 @@
 """Chooses the task that a rebalance moves next, and says why others stay. Changes nothing.
 
-A move helps if it spreads its service better: over the groups of its first placement preference, else of the
-next, else over the nodes. If it changes none of that, it helps if it *evens out* the nodes: the old node has
-at least two tasks more than the new one. Each move so lowers a sum of squares without raising one that counts
-more, and moves cannot go on for ever.
+A move helps if it spreads its service better. The spread is compared over the groups of each placement
+preference in order, and then over the nodes. A move that leaves the spread unchanged helps if it *evens out*
+the nodes: the source node has at least two tasks more than the target. Each move thus lowers one sum of
+squared task counts without raising a sum of higher priority, so a rebalance always terminates.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from swarmlet.store.volumes import data_storages, written_copies
 DIFFERENCE_MIN = 2
 
 _Place = tuple[str, ...]
-"""A node, or the nodes that are alike in the first preferences."""
+"""A node, or a group of nodes with the same values for the first placement preferences."""
 
 
 class Replicas:
@@ -39,12 +39,12 @@ class Replicas:
         self.service = service
         self.is_requested = service.HasField("rebalance_asked")
         self.successors = [task for task in view.tasks.find("service", service.id) if task.moves_from]
-        """The tasks that moves have made, also those that have ended."""
+        """The tasks that moves have created, including ended tasks."""
         desired = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
         replaced = {task.moves_from for task in desired}
         self.tasks = [task for task in desired if task.id not in replaced]
         self.is_moving = len(self.tasks) < len(desired) or any(map(is_arriving, self.tasks))
-        # The constraints that tasks were made with may have changed since, without an update of the tasks.
+        # Use the current spec: the service's constraints may have changed without replacing its tasks.
         self.model = model_task(service, (1, ""), view.networks.get)
         self.labels = spread_labels(self.model)
 
@@ -61,7 +61,7 @@ class Move(NamedTuple):
 
 
 class Balance:
-    """The nodes in one pass. Its searches yield where planning may pause, and return what they find."""
+    """Searches for moves in one pass. Each search yields where planning may pause, and returns its move."""
 
     def __init__(
         self, view: Tables, accounts: Mapping[str, NodeInfo], services: Sequence[Replicas], now: datetime
@@ -71,7 +71,7 @@ class Balance:
         self._now = now
         self._reasons: dict[str, str] = {}
         """By service: why none of its tasks is moved."""
-        # The accounts count a task that is being moved twice.
+        # `NodeInfo` counts a moving replica twice, so the tasks of `services` are counted from `Replicas`.
         known = {replicas.service.id for replicas in services}
         self._loads = Counter(
             _node_of(task) for replicas in services for task in replicas.tasks if is_desired(task)
@@ -81,7 +81,7 @@ class Balance:
             self._loads[node_id] += sum(count for service_id, count in counts if service_id not in known)
         ready = (account for account in accounts.values() if account.is_ready)
         self._ready = sorted(ready, key=lambda account: (self._loads[account.id], account.tie_breaker))
-        """The emptiest first."""
+        """The nodes that accept tasks, least loaded first."""
 
     def spreading_move(self, replicas: Replicas) -> Generator[None, None, Move | None]:
         """Returns the best move that spreads the service better."""
@@ -203,8 +203,8 @@ class Balance:
     def _why_bound(self, replicas: Replicas, task: pb.Task) -> str:
         """Says why the task is not moved only to even out the nodes; empty if it may be.
 
-        This is stricter than for spreading. Nothing shows that the service works on another node, and there
-        may be no other replica to answer meanwhile.
+        The rules are stricter than for spreading: nothing shows that the service works on another node, and
+        there may be no other replica to serve requests during the move.
         """
         view = self._view
         folders = folder_names(task.spec.container_spec)

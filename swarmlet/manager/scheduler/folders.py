@@ -1,6 +1,7 @@
-"""Where a task goes whose project folder has no claim: to the data, else to the folder's other users.
+"""Chooses the node for a task whose project folder has no claim.
 
-Only data makes a task wait. `manager.volume_claims` claims a folder once a task has written to it.
+The node with the folder's data comes first, then a node where other tasks mount the folder. A task waits only
+for a node with data. `manager.volume_claims` claims a folder once a task has written to it.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def required_node(view: Tables, task: pb.Task, name: str) -> str:
 def preferred_node(view: Tables, task: pb.Task) -> str:
     """The node where the task would see the same folder as its slot or other services; else empty.
 
-    The slot's last node comes before the others: it may not have reported the latest writes yet.
+    The slot's last node is preferred to other services' nodes: it may not have reported its latest writes.
     """
     names = folder_names(task.spec.container_spec)
     if task.node_id or task.moves_from:
@@ -79,9 +80,10 @@ def takes_over_data(view: Tables, task: pb.Task, old: pb.Task, node_id: str) -> 
 
 
 def _inherits_task_files(task: pb.Task, old: pb.Task) -> bool:
-    """Whether the task has a volume where the old one had a directory of its own, as below feature level 5.
+    """Whether the task mounts a volume where the old task had a private copy of project files.
 
-    So it is with a single file below level 6. The old task's node passes what was written on to the volume.
+    Tasks have private copies of directories below feature level 5, and of single files below level 6. The old
+    task's node transfers the written data to the volume.
     """
     if saved_files(task.spec.container_spec).keys() & writable_configs(old.spec.container_spec):
         return True

@@ -1,6 +1,6 @@
-"""What measured memory means for one pass of the scheduler: where a task has room, and whether it may wait.
+"""Filters and ranks nodes by their measured memory, for one pass of the scheduler.
 
-A task is expected to become as large as its service's median replica. A node without figures has room.
+A task is expected to use as much as its service's median replica. An unmeasured node is assumed to have room.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from swarmlet.store.tables import Tables
 RECHECK: Final = timedelta(seconds=5)
 """How often a waiting task is planned again: no stored change says that a node has room."""
 FIRST_REPORTS: Final = timedelta(seconds=15)
-"""How long the nodes may take to send their figures to a new leader."""
+"""How long the nodes may take to send their measurements to a new leader."""
 CLEARLY_SHARE: Final = 0.9
 """A task clearly does not fit where less than this share of its size is available."""
 PLENTY_BYTES: Final = 4 << 30
-"""Nodes that keep this much, or half of their memory, are equally good."""
+"""Nodes rank equally if this much memory, or half of their total, stays available."""
 STEPS: Final = 4
-"""Fuller nodes are ranked in so few steps that the number of tasks still decides among similar ones."""
+"""The number of ranks for fuller nodes. It is small, so that the task count decides among similar nodes."""
 NOMINAL_BYTES: Final = 32 << 20
-"""What each unmeasured task adds in the ranking, so that many of unknown size do not all go to one node."""
+"""The size that the ranking assumes for an unmeasured task, so that such tasks do not all go to one node."""
 
 
 class MemoryRank(NamedTuple):
@@ -53,10 +53,10 @@ class MemoryRoom:
         self._largest_bytes = cache(measured.largest_typical_bytes)
         self.filter = Filter("resources", f"{NO_ROOM} on {{}}", self._check_for)
         self.has_refused = False
-        """Whether the filter has turned a node away."""
+        """Whether the filter has rejected a node."""
 
     def is_judged(self, task: pb.Task) -> bool:
-        """Whether measurements may deny the task a node. A reservation is the user's word on its size."""
+        """Whether the memory filter applies to the task. A user's reservation overrides measurements."""
         is_exempt = task.spec.resources.reservations.memory_bytes or task.HasField("job_iteration")
         return not is_exempt and self._expected_bytes(task) > 0
 
@@ -81,7 +81,7 @@ class MemoryRoom:
         booked_tasks = sum(account.booked.values())
         nominal = NOMINAL_BYTES * (node.unmeasured_tasks + booked_tasks)
         plenty = min(node.total_bytes / 2, PLENTY_BYTES)
-        # Every service ranks every node. This bound spares most of them the sum over their new tasks.
+        # Every service ranks every node. For most nodes, this upper bound avoids summing up their new tasks.
         growth_max = (sum(node.new_tasks.values()) + booked_tasks) * self._largest_bytes()
         if node.available_bytes - growth_max - size - nominal >= plenty and not has_oom_killed:
             return _ROOMY
@@ -116,14 +116,14 @@ class MemoryRoom:
             if self.fits(task, account):
                 return ()
             self.has_refused = True
-            # Without a figure: the message is stored, and must not change with every measurement.
+            # The message has no number: it is stored, and must not change with every measurement.
             return ["it needs as much as its running replicas use"]
 
         return check
 
 
 def serving_slots(view: Tables, service_id: str) -> set[int]:
-    """Returns up to two slots whose tasks serve, which shows whether any but a given slot does."""
+    """Returns up to two slots whose tasks serve. Two suffice to show, for any slot, that another serves."""
     slots = set()
     for task in view.tasks.find("service", service_id):
         node = view.nodes.get(task.node_id)

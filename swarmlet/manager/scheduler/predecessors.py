@@ -1,4 +1,4 @@
-"""Which earlier tasks decide where a task goes: the one that it replaces, and the one with its volumes."""
+"""Finds the earlier tasks that affect a task's placement: its predecessor, and its volumes' last user."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def replaced_on_nodes(view: Tables, tasks: Iterable[pb.Task]) -> Counter[str]:
 
 
 def _seeks_another_node(task: pb.Task) -> bool:
-    """Whether the task is moved away, or is to start first and may not be able to beside its predecessor."""
+    """Whether a rebalance moves the task, or the task starts first and has an exclusive volume or device."""
     return bool(task.moves_from) or (not task.takes_place_of and is_exclusive(task))
 
 
@@ -79,7 +79,7 @@ def _written_on(view: Tables, task: pb.Task) -> str:
     if not places or ignores_claims(placement_of(view, task)) or task.HasField("job_iteration"):
         return ""
     if _seeks_another_node(task) and predecessor_of(view, task) is not None:
-        # With start-first, the user has chosen the requests over the data, and was warned.
+        # With start-first, the user has chosen availability over keeping the data, and was warned.
         return ""
     have_run = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))
     with_same_data = (
@@ -89,7 +89,7 @@ def _written_on(view: Tables, task: pb.Task) -> str:
         return last.node_id
     service = view.services.get(task.service_id)
     is_alone = service is not None and service.spec.mode.replicated.replicas == task.slot == 1
-    # Several replicas would all go to that node, and become second writers.
+    # Several replicas would all go to the node that has the volume, and write to it concurrently.
     own_volumes = [name for name in written_names(task) if is_alone or name not in written_volumes(task.spec)]
     holders = {
         node.id

@@ -2,9 +2,9 @@
 
 A task gets a successor in its slot, which takes over once it runs. If the two may not overlap, the task stops
 once its successor is prepared. `balance` chooses the moves. First each service is spread. Then the nodes are
-evened out, but only with the services that a user has asked for: that may stop a single replica for a moment.
+evened out, but only with the services in a user's request: such a move may briefly stop a sole replica.
 
-There is one key, and a pass begins at most one move, so each move knows of those before it.
+The controller has one key, and a pass begins at most one move, so each move accounts for all earlier moves.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from swarmlet.store.watch import ObjectChange
 
 KEY = "rebalance"
 POLL_INTERVAL = timedelta(minutes=1)
-"""How often a cluster that is rebalanced automatically is looked through."""
+"""The interval between passes if automatic rebalancing is on."""
 BUSY_POLL_INTERVAL = timedelta(seconds=1)
-"""How often while moves are under way or due."""
+"""The interval between passes while moves are in progress or due."""
 REQUESTS_GAP_MAX = timedelta(seconds=1)
-"""A command asks for its services one by one. Moves are chosen when no more requests come."""
+"""A command sends one request for each service. Moves are chosen once no request has come for this long."""
 PAUSE = timedelta(seconds=5)
-"""Between two moves of one service."""
+"""The minimum time between two moves of one service."""
 MOVES_MAX = 3
-"""At a time, in the whole cluster."""
+"""The maximum number of concurrent moves in the whole cluster."""
 MOVE_TIME_MAX = timedelta(minutes=2)
-"""After which a task that does not come to run elsewhere stays where it is."""
+"""A move is abandoned if its new task is not running after this time."""
 
 
 class Rebalancer:
@@ -116,7 +116,7 @@ class _Pass:
         if move is not None or any(replicas.is_moving for replicas in requested):
             self._plan.requeue_at(self._now + BUSY_POLL_INTERVAL)
             return
-        # All at once: until now, another service's move could have made one of these helpful.
+        # End all requests together: until now, one service's move could have made another's move useful.
         for replicas in requested:
             yield _end(replicas.service, pb.RebalanceResult(reason=balance.why_stay(replicas)))
 
@@ -140,7 +140,7 @@ class _Pass:
         if later is not None:
             return later
         requested = [replicas for replicas in services if replicas.is_requested]
-        # A service with other replicas notices a move least.
+        # Prefer services with several replicas, which a move disrupts least.
         requested.sort(
             key=lambda replicas: (len(replicas.tasks) == 1, replicas.is_moving, replicas.service.spec.name)
         )
@@ -178,12 +178,12 @@ class _Pass:
             is_late = task.status.not_ready.is_overdue if awaits_ports(task) else age > MOVE_TIME_MAX
             if is_arriving(task) and is_late:
                 return task
-            # Without a request, the next attempt comes after a while.
+            # Automatic rebalancing retries a failed move after FAILURES_WINDOW.
             counts = replicas.is_of_request(task) if replicas.is_requested else age < FAILURES_WINDOW
             if counts and not is_desired(task) and _has_predecessor(self._view, task):
                 return task
             if replicas.is_of_request(task) and task.takes_place_of and ended_by_itself(task):
-                # The old task has stopped for it. The slot is restarted as always.
+                # The old task has already stopped for this successor. The slot is restarted as usual.
                 return task
         return None
 
@@ -192,7 +192,8 @@ class _Pass:
         are_up = all(is_running(task) or is_arriving(task) for task in replicas.tasks)
         if not are_up or len(replicas.tasks) != replicas.service.spec.mode.replicated.replicas:
             return " until all its replicas run"
-        # A replica that runs will count soon, and one that is missing during a move may be the moved one.
+        # A running replica will soon count as available. During a move, a missing replica may be the replica
+        # that is being moved.
         missing = self._beyond_budget(replicas.service)
         return until(
             replica for replica in missing if replica.is_stalled or not (replica.is_running or self._arriving)

@@ -1,8 +1,8 @@
 """Gives every PENDING task a node, or the reason why there is none.
 
-One key, so that everything that waits is planned together and spread evenly. Tasks
-with a desired state of READY are placed too: they are prepared while they wait.
-The cost of a pass depends on the tasks that wait and the nodes, not on the tasks that run.
+The controller has one key, so that all pending tasks are planned together and spread evenly. Tasks with a
+desired state of READY are placed too: they are prepared while they wait. The cost of a pass depends on the
+number of pending tasks and nodes, not on the number of running tasks.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def _awaits_reports(view: Tables, task: pb.Task, plan: ReconcilePlan, now: datet
 def _place_all(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     """Yields the edits that place the waiting tasks, and None where planning may pause.
 
-    Changes to the nodes between two steps only make room, or are noticed by the edits.
+    Nodes may change during a pause. Such a change either frees resources, or is detected by the edits.
     """
     yield from context.node_set.refresh(context.view)
     if (context.view.cluster() or pb.Cluster()).recovery.holds_tasks:
@@ -157,9 +157,9 @@ def _place_all(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
 
 
 def _may_wait_for_memory(context: _Pass, group: list[pb.Task]) -> set[str]:
-    """Returns the ids of the tasks that had better wait than start on a node without room.
+    """Returns the ids of the tasks that should stay pending rather than start on a node short of memory.
 
-    That needs another replica that serves. A task that can take its predecessor's place never waits.
+    A task waits only while another replica serves. A task that can take its predecessor's place never waits.
     """
     if not group or group[0].node_id or not context.room.is_judged(group[0]):
         return set()
@@ -214,7 +214,7 @@ def _wait_for_absent(context: _Pass, task: pb.Task) -> Generator[Edit | None, No
         if node is None:
             continue
         if node.status.state != pb.NODE_STATE_DOWN:
-            # The node is back, and `manager.returning_tasks` is about to decide whether its task goes on.
+            # The node is back, and `manager.returning_tasks` is about to reinstate or abandon its task.
             reason = (
                 f"waits for {context.view.hostname(node.id)}, which is back, to report on the task before it"
             )
@@ -243,7 +243,7 @@ def _place_moved(context: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
         return False
     binding = context.bindings.of(task)
     if binding.keys or binding.node_id or binding.problem or binding.lacks_share(account.node):
-        # Data decides.
+        # The location of the task's data takes precedence over the rebalance's target.
         return False
     pipeline = Pipeline(task, [context.room.filter])
     if pipeline.passes(account):
@@ -312,9 +312,9 @@ def _awaits_data(
 
 
 def _will_have_capacity(view: Tables, task: pb.Task, home: NodeInfo) -> bool:
-    """Whether only its slot's earlier tasks keep the task from its home, and one of them is being stopped.
+    """Whether only its slot's earlier tasks keep the task off the node `home`, and one of them is stopping.
 
-    When that has ended, the waiting tasks are planned again.
+    The scheduler runs again when the stopping task has ended.
     """
     slot = view.tasks.find("slot", slot_key(task))
     earlier = [
@@ -362,7 +362,7 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
     accounts = context.node_set.accounts
     preassigned = group[0].node_id
     if preassigned and preassigned not in accounts:
-        # The orchestrator stops it when it learns that the node is gone.
+        # The orchestrator stops the task when it learns that the node is gone.
         return
     first_binding = context.bindings.of(group[0])
     taken = {node_id for key in first_binding.keys for node_id in context.bindings.taken_nodes(key)}
@@ -385,7 +385,7 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
     for task in group:
         binding = context.bindings.of(task)
         if binding.node_id or binding.problem:
-            # A task before it has just claimed the volume, which has the waiting tasks planned again.
+            # An earlier task of this pass has just claimed the volume. The new claim triggers another pass.
             continue
         reservation = yield from tree.take(task, pipeline)
         if reservation is None:
@@ -416,7 +416,10 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
 
 
 def _turns(context: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int]]:
-    """Returns the nodes that have rejected what the task asks for, numbered by when they last got a task."""
+    """Returns the nodes that have rejected tasks with the same requirements, each with its turn.
+
+    These nodes are retried round-robin: the node that got a task least recently has the lowest turn.
+    """
     if task.node_id or not any(
         account.has_rejected(task.service_id) for account in context.node_set.accounts.values()
     ):
@@ -496,7 +499,7 @@ def _assign(
         return
     current = tx.get(pb.Node, node.id)
     if current is None or current.version != node.version:
-        # The node may not fit any more. Its change has the waiting tasks planned again.
+        # The node has changed and may no longer fit. The change triggers another pass.
         return
     # A claim that was made since the plan counts too.
     if not claim_all(tx, sorted({*volumes, *claimed_keys(tx.view, task)}), node, task):

@@ -3,11 +3,13 @@
 Placement preferences make a tree: each level divides the nodes by the value of a label, and a task goes to
 the branch with the fewest tasks of its service. In a branch it goes to the node with the fewest tasks of the
 service, then the most room in memory, then the fewest tasks; ties are broken by a hash, always in the same
-way. Nodes on which the service keeps failing come last. Before them come, in turn, those that have rejected
-what the task asks for, and before these the impaired ones: those whose disk is nearly full, and those that
-the others cannot reach.
+way.
 
-All nodes are ranked, but the filters see only those that come first: the cost of checks follows the tasks.
+Three kinds of nodes are avoided, each more than the kind before: impaired nodes, whose disk is nearly full or
+which other nodes cannot reach; nodes that have rejected tasks with the same requirements, which are retried
+round-robin; and nodes on which the service keeps failing.
+
+All nodes are ranked, but only the best are filtered, so the cost of filtering grows with the number of tasks.
 """
 
 from __future__ import annotations
@@ -27,16 +29,16 @@ from swarmlet.rules.volumes import volume_names
 _ANY_NODE = pb.Node()
 
 FAILURES_MAX = 5
-"""From so many recent failures on, a node is avoided."""
+"""A node is avoided once the task's revision has recently failed there this many times."""
 
 NODES_AT_A_TIME = 100
 
 _Rank = tuple[int, int, bool, int, MemoryRank, int, bytes]
-"""Failures, turn after a rejection, whether impaired, own tasks, memory, all tasks, tie breaker."""
+"""A node's sort key: failures, turn after a rejection, impaired, service's tasks, memory, all tasks, hash."""
 
 
 class Branch:
-    """Nodes that are alike in every preference so far, or branches of them."""
+    """A subtree of the preference tree: the nodes that have the same values for all preferences above it."""
 
     def __init__(
         self,
@@ -49,8 +51,8 @@ class Branch:
     ) -> None:
         """Builds the tree of the placement preferences. It offers no node until `grow` has ranked them.
 
-        `replaced` are, by node, the tasks whose place the new ones take: no reason to avoid a node. `turns`
-        has the nodes that have rejected what the task asks for, with a number that is lower for earlier ones.
+        `replaced` counts, by node, the tasks that the new tasks replace, which do not count as load. `turns`
+        maps each node that has rejected such a task to its turn; the lowest turn is retried first.
         """
         self._task = task
         self._service_id = task.service_id
@@ -61,7 +63,7 @@ class Branch:
         self._turns = turns
         self._memory_rank = memory_rank
         self.tasks = 0
-        """Of the service; only counted if there are other branches."""
+        """The number of the service's tasks in this branch. The root does not count existing tasks."""
         if preferences:
             groups: dict[str, list[NodeInfo]] = {}
             for account in self._accounts:
@@ -141,6 +143,6 @@ class Branch:
 
 
 def spread_labels(task: pb.Task) -> list[str]:
-    """The keys over which the service is spread, as in constraints. Earlier versions stored unknown ones."""
+    """Returns the keys of the spread preferences, without unknown keys that earlier versions stored."""
     descriptors = (preference.spread.spread_descriptor for preference in task.spec.placement.preferences)
     return [descriptor for descriptor in descriptors if node_fact(_ANY_NODE, descriptor) is not None]

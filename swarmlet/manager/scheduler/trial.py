@@ -30,7 +30,7 @@ from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.transaction import Transaction
 
 TASKS_MAX = 10_000
-"""New tasks in one trial; services beyond that get no answer."""
+"""The maximum number of new tasks in one trial. Services that would exceed it are left out of the result."""
 PASSES_MAX = 100
 
 
@@ -60,7 +60,7 @@ async def run_in_slices(steps: Iterable[None]) -> None:
 
 
 class Trial:
-    """A state of its own, which controllers change at once. Methods that yield do so where it may pause."""
+    """A scratch state to which controllers' edits apply at once. Generators yield where a trial may pause."""
 
     def __init__(self, now: datetime) -> None:
         self.view = Tables()
@@ -69,7 +69,7 @@ class Trial:
         self._scheduler = Scheduler(self.node_set)
         self._ids = (f"trial{number:06}" for number in count())
         self._predecessors: dict[str, str] = {}
-        """By the id of a new task, that of the one that it replaces."""
+        """Maps the id of each new task to the id of the task that it replaces."""
 
     def put_service(self, spec: pb.ServiceSpec) -> pb.Service:
         """Creates or updates the service with the spec's name in the trial's state, and returns it."""
@@ -125,7 +125,7 @@ class Trial:
     def schedule(self) -> Iterator[None]:
         """Runs the scheduler until a pass places nothing.
 
-        A task that has a node ends its predecessor, which may make room for others.
+        Once a task is assigned, the trial ends its predecessor, which may make room for other tasks.
         """
         tasks = self.view.tasks
         for _ in range(PASSES_MAX):
@@ -156,7 +156,7 @@ class Trial:
         task = model_task(service, slot, self.view.networks.get)
         task.id = next(self._ids)
         task.sequence = next_sequence(self.view, task)
-        # Old enough to claim at once: a trial does not wait for the nodes' next reports.
+        # Backdate the task so that it claims volumes at once: a trial does not wait for the nodes' reports.
         task.created_at.FromDatetime(self._now - INVENTORY_DELAY)
         return task
 
@@ -171,7 +171,7 @@ class _PlacementTrial(Trial):
     def run(self, objects: list[StoredObject]) -> Iterator[None]:
         """Copies the objects, applies the requested specs, runs the scheduler, and fills `unplaced`."""
         yield from self._copy_state(objects)
-        # Scheduled jobs run later, beside all the rest.
+        # Scheduled jobs are placed last: they run later, beside all other services.
         for is_scheduled in (False, True):
             specs = [
                 spec for spec in self._request.specs if (schedule_of(spec.mode) is not None) == is_scheduled

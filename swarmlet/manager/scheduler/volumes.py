@@ -1,6 +1,6 @@
-"""The node that a task's volumes and paths bind it to: where they are claimed, or else already exist.
+"""Finds the node to which a task's volumes and paths bind it: where they are claimed, or else already exist.
 
-If that is not certain, the task waits and says why: on an empty volume it would answer with wrong data.
+If the node is uncertain, the task stays pending with a reason: on an empty volume it would serve wrong data.
 """
 
 from __future__ import annotations
@@ -47,33 +47,35 @@ from swarmlet.store.volumes import (
 )
 
 INVENTORY_DELAY = timedelta(seconds=1)
-"""How long a task waits before it claims: a node may be about to report a volume that was just made."""
+"""How long a task waits before it claims a volume: a node may be about to report that it has the volume."""
 _NAMES_MAX = 5
 
 
 @dataclass
 class Binding:
+    """The nodes on which a task's volumes and paths allow it to run."""
+
     keys: list[VolumeKey] = field(default_factory=list)
     """The claims that the task makes or follows."""
     folders: list[str] = field(default_factory=list)
     is_new: bool = False
-    """Whether one of them does not exist yet."""
+    """Whether one of the claims in `keys` does not exist yet."""
     node_id: str = ""
     """The only node for the task; empty if it may go to any."""
     waiting: str = ""
-    """What the task says while that node cannot run it."""
+    """The task's status message while the node `node_id` cannot run it."""
     awaited: str = ""
     """The volume or path that `waiting` names."""
     absence: str = "the node was removed"
-    """Why that node is not in the swarm, if it is not, and what the user can do."""
+    """If the node `node_id` is not in the swarm: the reason, and what the user can do."""
     preferred_id: str = ""
     """The node of a claim that was released, or of the other users of a project's folder."""
     problem: str = ""
     """Why the task can go to no node."""
     shared_paths: list[str] = field(default_factory=list)
-    """Its data on a shared file system. It may go to any node that has all of these mounted."""
+    """The task's paths on a shared file system. The task may go to any node that has mounted them all."""
     key: VolumeKey | None = None
-    """What binds it to `node_id`."""
+    """The volume or path that binds the task to `node_id`."""
 
     def lacks_share(self, node: pb.Node) -> bool:
         """Whether any of the task's shared paths is not on a shared file system of the node."""
@@ -85,7 +87,7 @@ class _Undecided(Exception):
 
 
 class Bindings:
-    """Made for one pass of the scheduler, whose own claims are not in the store yet."""
+    """Computes the bindings for one scheduler pass, and tracks the pass's claims until they are stored."""
 
     def __init__(self, view: Tables) -> None:
         self._view = view
@@ -181,7 +183,7 @@ class Bindings:
             hostname = self._view.hostname(node_id)
         if not node_id or node_id == binding.node_id:
             return
-        # A volume on a node that is not in the swarm cannot be moved, so the task says that first.
+        # A volume on a node that is not in the swarm cannot be moved, so that problem is reported first.
         if binding.node_id and self._view.nodes.get(binding.node_id) is None:
             return
         if binding.key is not None and self._view.nodes.get(node_id) is not None:
@@ -230,8 +232,8 @@ class Bindings:
     def _locate(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
         """Returns the node that has the data of an unclaimed volume; empty if the volume is new.
 
-        The answer becomes a claim, so a wrong one would hide the real data for good. It is given only if
-        exactly one node can have the data. In every other case this raises _Undecided, and a user chooses.
+        The result becomes a claim, so a wrong node would hide the real data permanently. A node is returned
+        only if no other node can have the data. In case of doubt this raises _Undecided, and a user chooses.
         """
         view = self._view
         if len(view.volume_claims) >= CLAIMS_MAX:
@@ -247,8 +249,8 @@ class Bindings:
         holders = without_former([node for node in map(view.nodes.get, ids) if node is not None])
         superseded = [node for node in holders if is_superseded(view, key.name, node)]
         holders = [node for node in holders if node not in superseded]
-        # If only superseded data is left, newer data has existed and is missing. But beside the claims of
-        # other replicas, a superseded volume is one that they have left behind, and this replica is new.
+        # If only superseded data is left, newer data has existed and is missing. But if other replicas have
+        # claims, one of those replicas has left the superseded copy behind, and this replica is new.
         is_new_replica = not released_id and bool(self.taken_nodes(key))
         if superseded and not holders and not is_new_replica:
             raise _Undecided(_superseded(view, key, min(superseded, key=lambda node: node.id)))
