@@ -44,17 +44,17 @@ BACKOFF_SECONDS_MAX = 1.0
 HELLO_SECONDS = 3.0
 """How long a manager may take to answer the hello: it commits before it answers."""
 BUSY_SECONDS = 10.0
-"""The same for a manager that has acknowledged the hello, but has to answer other nodes first."""
+"""How long a manager may take that has acknowledged the hello, but must serve other nodes first."""
 SILENT_PERIODS = 2.5
-"""Heartbeat periods without a word after which a manager counts as hung."""
+"""After this many heartbeat periods without a message, a manager counts as hung."""
 TRANSFER_SILENT_SECONDS = 5.0
-"""The least such time during a transfer, behind whose data the manager's words may queue."""
+"""The minimum timeout for a manager's messages during a transfer: they may queue behind its data."""
 DESCRIBE_SECONDS = 30.0
 RUNTIME_RETRY_SECONDS = 1.0
 TAKE_UP_AGAIN_SECONDS = 1.0
-"""Until the next attempt, after the kernel refused something in an endpoint table."""
+"""The delay before a retry, after the kernel has refused part of an endpoint table."""
 REMEMBER_SECONDS = 1.0
-"""Between two saves of the endpoint table, which may be large and change often."""
+"""The minimum time between two saves of the endpoint table, which may be large and change often."""
 
 log = structlog.get_logger(__name__)
 
@@ -212,7 +212,7 @@ class Agent:
         await self._readiness.report_reason()
 
     async def stop(self) -> None:
-        """Ends `run`; tasks go on running and are adopted by the next agent."""
+        """Ends `run`. The tasks keep running, and the next agent adopts them."""
         await cancel(self._running)
 
     async def remove_all_tasks(self) -> None:
@@ -369,7 +369,7 @@ class Agent:
                     case "session":
                         self._take_session_info(message.session)
         finally:
-            # Not awaited: removing half a copy of a volume may take longer than a node may be silent.
+            # Not awaited: removing a partial copy of a volume may outlast the node's heartbeat timeout.
             self._ending_calls.begin(calls.close())
             await confirming.cancel()
             await publisher.close()
@@ -395,7 +395,7 @@ class Agent:
         table = self._reachability.table
         if table is None:
             return
-        # To the end: it must not overtake the next daemon's first save.
+        # Wait even if cancelled: a late write must not overwrite the next daemon's first save.
         await run_to_completion(asyncio.to_thread(tables.save, table))
 
     async def _apply_saved_table(self) -> None:
@@ -414,13 +414,13 @@ class Agent:
         """Updates routers and networks after the set of unreachable nodes has changed."""
         self._worker.routers.reroute(table)
         self._table_changed.set()
-        # The network repeats by itself what the kernel refuses.
+        # No retry is needed here: the service proxy retries the changes that the kernel refuses.
         await self._apply_newest()
 
     async def _apply_and_confirm(self, session: LinkSession, table: EndpointTable, version: int) -> None:
         """Applies a table, if need be in several attempts, and then confirms its version to the manager.
 
-        Gives up when there is a newer one, whose confirmation covers both.
+        Stops retrying when a newer table arrives, whose confirmation covers both versions.
         """
         try:
             while not await self._apply_newest():
@@ -450,7 +450,7 @@ class Agent:
                 await session.send(pb.AgentMessage(clock=self._clock.report()))
             self._period_changed.clear()
             try:
-                # A new period counts at once: the manager already expects heartbeats by it.
+                # A new period applies at once: the manager already expects heartbeats at the new rate.
                 async with asyncio.timeout(self._period_seconds):
                     await self._period_changed.wait()
             except TimeoutError:

@@ -1,4 +1,4 @@
-"""When an agent tells the leader what its clock shows. The leader lists the clocks that differ."""
+"""Decides when an agent reports its wall-clock time to the leader, which lists nodes with clock skew."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 STEP_SECONDS_MIN = 2.0
 REPEAT_SECONDS = 600.0
-"""Two clocks also drift apart without a step."""
+"""The time between periodic reports: clocks drift apart even if nobody sets them."""
 
 
 class ClockReports:
@@ -26,7 +26,7 @@ class ClockReports:
         return Timestamp(seconds=round(self._shown_seconds))
 
     def is_due(self) -> bool:
-        """Whether the clock was set since the last report, or that was long ago."""
+        """Whether the clock was set since the last report, or the periodic report is due."""
         elapsed_seconds = asyncio.get_running_loop().time() - self._reported_at
         step_seconds = self._now().timestamp() - self._shown_seconds - elapsed_seconds
         return abs(step_seconds) >= STEP_SECONDS_MIN or elapsed_seconds >= REPEAT_SECONDS

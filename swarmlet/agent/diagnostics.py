@@ -20,11 +20,11 @@ from swarmlet.util.task_set import TaskSet, cancel
 
 AT_ONCE_MAX = 4
 OF_PORTS_AT_ONCE_MAX = 200
-"""For one service's published ports: every command that waits for a service has them examined."""
+"""The limit on concurrent diagnoses of published ports. Each command that awaits a service requests one."""
 TIMEOUT_SECONDS = 15.0
-"""For one report; what takes longer is reported as such."""
+"""How long one diagnosis may take. A timeout becomes an error in the report."""
 ROUTER_SECONDS = 4.0
-"""How long a report waits for the router before that."""
+"""How long to wait for the router to apply its routes before a diagnosis begins."""
 
 log = structlog.get_logger(__name__)
 

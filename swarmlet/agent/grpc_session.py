@@ -27,8 +27,8 @@ class StreamRequired(Unavailable):
 class GrpcSession:
     """Implements `link.LinkSession`. `learn` is called with each SessionInfo that arrives.
 
-    It has a channel to itself, so that logs cannot delay heartbeats. `begin` starts a session on it, and
-    another one after a manager has refused the first.
+    The session has its own channel, so that logs cannot delay heartbeats. `begin` starts a session on the
+    channel, and can be called again after a manager has refused a session.
     """
 
     transport = pb.SESSION_TRANSPORT_UNSPECIFIED
@@ -36,7 +36,7 @@ class GrpcSession:
     def __init__(
         self, channel: grpc.aio.Channel, learn: Callable[[pb.SessionInfo], None], closing: TaskSet
     ) -> None:
-        """`closing` is where the channel is closed."""
+        """`closing` holds the background task in which `abort` closes the channel."""
         self.channel = channel
         self._learn = learn
         self._closing = closing
@@ -44,7 +44,7 @@ class GrpcSession:
         self._writing = asyncio.Lock()
 
     async def connect(self) -> None:
-        """Returns when the channel is connected, or has failed to: the session then raises why."""
+        """Waits until the channel has connected or failed. The session raises a failure later."""
         while (state := self.channel.get_state(try_to_connect=True)) in (_State.IDLE, _State.CONNECTING):
             await self.channel.wait_for_state_change(state)
 

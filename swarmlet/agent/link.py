@@ -1,5 +1,6 @@
-"""The interface of the agent's connection to managers. `manager_client` implements it, and tests do in
-memory.
+"""The interface of the agent's connection to managers.
+
+`manager_client` implements it, and the tests have an in-memory implementation.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ from swarmlet.api import pb
 
 
 class LinkSession(Protocol):
-    """One stream to one manager. After its end, sending raises SwarmletError; iterating only if it failed."""
+    """One stream to one manager.
+
+    After the stream has ended, sending raises SwarmletError. Iterating raises only if the stream has failed.
+    """
 
     transport: pb.SessionTransport.ValueType
-    """For the hello."""
+    """The transport to report in the hello; unspecified if the agent cannot switch transports."""
 
     async def send(self, message: pb.AgentMessage) -> None: ...
 
@@ -32,7 +36,7 @@ class ManagerLink(Protocol):
         """
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
-        """Sends the report of an examination to the manager of the present session. Raises SwarmletError."""
+        """Sends a network diagnosis to the current session's manager. Raises SwarmletError."""
 
     async def call_hook(self, call: pb.HookCall) -> None:
         """Passes the call of a service's hook on to the leader. Raises SwarmletError."""

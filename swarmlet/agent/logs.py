@@ -1,8 +1,8 @@
 """Sends the logs of this node's tasks to a manager that asked for them.
 
-One reader per subscription; its batches are bounded in lines and bytes, and its queue
-in lines, so a slow manager slows the reading and nothing piles up. A hung engine would keep
-a reader waiting without a word, so the runtime is pinged meanwhile.
+Each subscription has one reader. Its batches are bounded in lines and bytes, and its queue in lines, so a
+slow manager slows the reading and nothing piles up. A hung engine would block a reader without any error, so
+the runtime is pinged meanwhile.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ PING_SECONDS = 5.0
 
 
 class _EndOfHistory:
-    """All lines that existed before a subscription with follow have come before this."""
+    """With follow, the queue marker after all lines that existed when the subscription began."""
 
 
 _Lines = asyncio.Queue[pb.LogLine | str | _EndOfHistory | None]
-"""Lines, reasons why there are none of some task, and None at the end."""
+"""A queue of log lines. A string says why logs cannot be read, and None ends the stream."""
 
 log = structlog.get_logger(__name__)
 
@@ -136,7 +136,7 @@ class LogPublisher:
 async def _batches(subscription: pb.LogSubscription, lines: _Lines) -> AsyncIterator[pb.LogBatch]:
     """Yields the queued lines in batches, without waiting to fill one. An error ends its batch.
 
-    The first is empty: it tells the manager whose lines are missing if the connection breaks.
+    The first batch is empty: it lets the manager know whose lines are missing if the connection breaks.
     """
     has_more_history = subscription.options.follow
     yield pb.LogBatch(subscription_id=subscription.id, has_more_history=has_more_history)

@@ -4,9 +4,10 @@ Knows all managers' addresses, asks a random one, follows its hint to the leader
 failed last. A session is a gRPC stream (`grpc_session`), unless the managers of a large swarm ask for the
 lighter `stream_session`; all other calls use gRPC. The node makes the connections, with its certificate.
 
-An agent that cannot reach the leader says so to the other managers, and one of them relays its session and
-its calls. The leader's deadline leaves little time for that change. So as soon as an answer is late, the
-agent sends a heartbeat through the other managers. It returns to the leader once it can connect there.
+An agent that cannot reach the leader reports that to the other managers, and one of them relays its session
+and its calls. The leader's heartbeat timeout leaves little time for this switch. So as soon as a response is
+late, the agent sends a heartbeat through the other managers. It returns to the leader once it can connect to
+the leader again.
 """
 
 from __future__ import annotations
@@ -40,23 +41,28 @@ from swarmlet.util.task_set import TaskSet
 _Connection = GrpcSession | StreamSession
 
 Dial = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[asyncio.BaseTransport]]
-"""As `transport.dialer.Dialer`."""
+"""Opens a TLS connection to a manager. `transport.dialer.Dialer` implements it."""
 
 REPORT_SECONDS = 10.0
 HANDSHAKE_SECONDS = 5.0
 """How long connecting for a stream may take; doubled after each timeout."""
 HANDSHAKE_TIMEOUT_SECONDS = 80.0
-"""For when thousands of agents call a manager at once: those that give up early waste its work."""
+"""The limit of the doubled handshake timeout.
+
+When thousands of agents connect to a manager at once, agents that time out early waste its work.
+"""
 UNREACHABLE_SECONDS = 10.0
-"""How long gRPC is used for a manager that did not answer: it may be that only the other port is closed."""
+"""How long gRPC is used after a manager's stream port was unreachable: its gRPC port may still be open."""
 CHANNEL_SECONDS_MAX = 600.0
-"""How long calls beside the session use one channel. It always connects with the certificate that the node
-had when the channel was made, which expires at some time."""
+"""How long one channel is reused for calls outside the session.
+
+A channel always connects with the certificate that it was created with, which eventually expires.
+"""
 STANDBY_SECONDS_MIN = 5.0
 STANDBY_SECONDS_MAX = 30.0
-"""Until the next connection for a future session is made. It is random: all other nodes do the same."""
+"""The range of the delay before the next standby connection. It is random, since all nodes open them."""
 RETURN_AGAIN_SECONDS = 60.0
-"""An agent that loses the leader again within this time after a return is in no hurry with the next one."""
+"""An agent that loses the leader again this soon after returning to it does not redial it at once."""
 INDIRECT_HEARTBEAT_SECONDS = 2.0
 FIRST_PERIOD_SECONDS = 1.0
 """The heartbeat period that is assumed before the first session."""
@@ -100,31 +106,34 @@ class ManagerClient:
         """The managers that have not answered since the last session with the leader itself."""
         self._period_seconds = FIRST_PERIOD_SECONDS
         self._is_small = asyncio.Event()
-        """Set while the swarm is known to be small. In a large one, relays are the rule."""
+        """Set while the swarm is known to be small. In a large swarm, sessions are normally relayed."""
         self._returned_at = float("-inf")
         self._background = TaskSet()
-        """Short attempts that may outlast a session."""
+        """Indirect heartbeats and connection attempts, which may outlast a session."""
         self._dial = dial
         self._known_otherwise = known_otherwise
         self._may_change = dial is not None and not prefers_stream
         self._uses_stream = prefers_stream
-        """For the next session."""
+        """Whether the next session should use the TLS stream instead of gRPC."""
         self._session: _Connection | None = None
         self._standby = _Standby(self._connect_ahead, rng=rng)
         self._slow: set[str] = set()
         """Addresses at which the last channel was not connected in time."""
         self._handshake_seconds: dict[str, float] = {}
-        """By the address of a manager that was too busy."""
+        """The next handshake timeout, by the address of each manager whose last handshake timed out."""
         self._unreachable_until: dict[str, float] = {}
-        """By the address of a manager that was dialled in vain."""
+        """Until when gRPC is used, by the address of each manager whose stream port was unreachable."""
         self._present = ""
         """The address of the session's manager."""
         self._leader = ""
-        """The leader's address, for calls beside the session, if the session's manager only relays it."""
+        """The leader's address, for calls outside the session; empty unless the session is relayed."""
         self._calls_address = ""
-        """Where these calls go then, once it is known whether the leader can be reached."""
+        """Where calls outside a relayed session go; empty until the leader's reachability is known."""
         self._channels: dict[grpc.aio.Channel, int] = {}
-        """For calls beside the session, with how many use each. New ones use the last, made at this time:"""
+        """The channels for calls outside the session, each with its number of active calls.
+
+        New calls use the last channel, which was created at `_channel_made_at`.
+        """
         self._channel_made_at = 0.0
         self._closing = TaskSet()
 
@@ -189,8 +198,8 @@ class ManagerClient:
     async def _dispatcher(self) -> AsyncGenerator[Any, None]:
         """Yields a dispatcher stub, whose calls can be awaited whatever its type says.
 
-        Calls beside the session must wait for a connection: the manager that asked for them is not told of a
-        failure, and thousands of nodes may be asked, and connect, at once.
+        Calls outside the session must wait for a connection: the manager that requested them is not notified
+        of a failure, and thousands of nodes may get a request, and connect, at once.
         """
         address = await self._address_for_calls()
         now = asyncio.get_running_loop().time()
@@ -200,7 +209,7 @@ class ManagerClient:
                 self._closing.begin(unused.close(None))
             self._channels[self._channel(address)] = 0
             self._channel_made_at = now
-        # The next session has other channels.
+        # Keep a reference to this dict: the end of the session replaces `self._channels`.
         channels, channel = self._channels, next(reversed(self._channels))
         channels[channel] += 1
         try:
@@ -258,12 +267,12 @@ class ManagerClient:
             elif session is not None:
                 session.abort()
             await beside.cancel()
-            # The next session gets a new one: an old channel may be in its own back-off.
+            # The next session gets new channels: an old channel may be in its own back-off.
             channels, self._channels = self._channels, {}
             for channel in channels:
                 await channel.close(None)
 
-    # ---- without a direct way to the leader
+    # ---- when the leader is unreachable
 
     @property
     def _is_fallback(self) -> bool:
@@ -319,7 +328,7 @@ class ManagerClient:
             manager=self._present,
         )
         if asyncio.get_running_loop().time() - self._returned_at > RETURN_AGAIN_SECONDS:
-            # After a short gap the leader is there again. Later attempts are those of the standby.
+            # After a short partition, the leader is reachable again. `_Standby.run` makes later attempts.
             self._background.begin(self._standby.add(self._leader))
 
     def _return_to_leader(self) -> None:
@@ -420,7 +429,7 @@ class ManagerClient:
     def _choose(self) -> str:
         """Returns the manager address to try next: the leader if known, else a random untried one."""
         hint, self._leader_hint = self._leader_hint, ""
-        # Passed over once only: it may be the leader again.
+        # A failed manager is skipped only once: it may be the leader again.
         failed, self._failed_last = self._failed_last, ""
         address = hint if hint and hint != failed else self._choose_untried(failed)
         self._tried.add(address)
@@ -468,9 +477,9 @@ class ManagerClient:
 
 
 class _Standby:
-    """Connections to the managers that do not lead: one of them may have to take over all agents at once.
+    """Connections to the followers, one of which may have to take over all agents at once.
 
-    It then has no time for thousands of handshakes, so these are made in advance.
+    A new leader has no time for thousands of handshakes, so they are made in advance.
     """
 
     def __init__(
@@ -518,7 +527,7 @@ class _Standby:
         try:
             connection = await self._connect(address)
         except SwarmletError:
-            # It is tried again, and not needed until that manager leads.
+            # `run` retries, and the connection is not needed until that manager leads.
             return
         if connection is not None:
             self.put(address, connection)

@@ -1,4 +1,4 @@
-"""Measures the node's memory, and decides which changes the managers hear of.
+"""Measures the node's memory, and decides which changes are reported to the managers.
 
 The scheduler's figures go to the leader, which does not store them. A nearly full node and OOM kills are
 stored, so they are reported at once when they begin, and seldom afterwards.
@@ -27,9 +27,9 @@ TYPICAL_SAMPLES: Final = 60
 NEW_SAMPLES: Final = 12
 """A task with fewer samples may still be growing to its normal size."""
 REPORT_STEP_SHARE: Final = 0.02
-"""Of the node's memory. Smaller changes are not sent."""
+"""The share of the node's memory by which usage must change before a new report is sent."""
 PRESSURE_HOLD_SECONDS: Final = 60.0
-"""The least time between two descriptions of a nearly full node, and how long its recovery must last."""
+"""The minimum time between two reports of memory pressure, and how long a recovery must last."""
 KILLS_HOLD_SECONDS: Final = 600
 """The time between two reports of a task's kills, unless their number has doubled."""
 LARGEST_TASKS: Final = 3
@@ -105,7 +105,7 @@ class MemoryMonitor:
                 self._pressure, self._described_at = pressure, now
                 self._pressure_changed()
         elif sample.available_bytes < 1.5 * threshold:
-            # A node that hovers around the threshold stays as it is described.
+            # A node that hovers around the threshold keeps its reported pressure state.
             self._tight_at = now
         elif self._pressure is not None and now - self._tight_at >= PRESSURE_HOLD_SECONDS:
             self._pressure = None

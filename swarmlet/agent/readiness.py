@@ -1,7 +1,7 @@
 """Checks that this node's runtime responds, and reports to the managers if it cannot run tasks.
 
-Used by the agent. Slow answers, and short absences such as a restart of the engine, do not count. An absence
-ends only with an answer: an engine that is starting accepts connections long before that.
+Used by the agent. Slow responses and short outages, such as a restart of the engine, are tolerated. Only a
+response ends an outage: an engine that is starting accepts connections long before it responds.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from swarmlet.runtime.base import Runtime
 from swarmlet.util.task_set import cancel
 
 TIMEOUT_SECONDS = 2.0
-"""How long calls wait for an answer of the runtime; one that comes later is used by the next call."""
+"""How long `describe` waits for the runtime. A later response is used by the next call."""
 AWAY_SECONDS = 10.0
-"""How long a runtime may be away before the node counts as not ready."""
+"""How long a runtime may be unreachable before the node counts as not ready."""
 HUNG_SECONDS = 60.0
 """How long the runtime may take for one answer before the node counts as not ready."""
 REPORT_SECONDS = 3.0
 REPORT_AGAIN_SECONDS = 10.0
-"""Until the reason is repeated: another manager may lead, or have marked the node down for another one."""
+"""How long until the same reason is reported again.
+
+Meanwhile the leader may have changed, or the node may have been marked down for a different reason.
+"""
 
 log = structlog.get_logger(__name__)
 
@@ -46,7 +49,7 @@ class Readiness:
         self.reason = ""
         """Why the runtime does not answer; empty while it does."""
         self.obstacle = ""
-        """Another reason why the node is not ready, set by its owner."""
+        """A reason other than the runtime why the node is not ready; see `Agent.set_unavailable_reason`."""
         self._requesting: asyncio.Task[pb.NodeDescription] | None = None
         self._requested_at = 0.0
         self._away_since: float | None = None
@@ -70,8 +73,8 @@ class Readiness:
         if self._requesting is None:
             self._requesting = asyncio.create_task(self._runtime.describe())
             self._requested_at = loop.time()
-        # Counted from the question, not from each call: a node that looks for a new leader has only a few
-        # seconds for all of its attempts.
+        # The timeout counts from the runtime query, not from each call: a node that looks for a new leader
+        # has only a few seconds for all of its attempts.
         await asyncio.wait([self._requesting], timeout=self._requested_at + TIMEOUT_SECONDS - loop.time())
         if not self._requesting.done():
             if loop.time() - self._requested_at < HUNG_SECONDS:
@@ -110,7 +113,7 @@ class Readiness:
         self._reported, self._reported_at = self.reason, now
 
     async def report_copy(self) -> None:
-        """Keeps telling the leader that this server is a copy, until cancelled."""
+        """Reports to the leader periodically that this server is a clone of the node, until cancelled."""
         while True:
             # A manager that does not lead names the leader for the next attempt.
             for _ in range(3):

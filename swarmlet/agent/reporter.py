@@ -53,7 +53,7 @@ class Reporter:
     def confirmed(self, sequence: int) -> None:
         """Drops the statuses of report `sequence`, which the manager has committed."""
         for task_id, status in self._in_flight.pop(sequence, {}).items():
-            # Only if there is nothing newer by now.
+            # If the task has a newer status by now, that status stays unconfirmed.
             if self._unconfirmed.get(task_id) is status:
                 del self._unconfirmed[task_id]
                 self._unsent.pop(task_id, None)

@@ -35,7 +35,7 @@ class _Work:
     one_off: TaskMachine | None = None
     """The task that ends with this call."""
     inputs: asyncio.Queue[pb.ExecInput] = field(default_factory=lambda: asyncio.Queue(1))
-    """Of a call that transfers data."""
+    """The caller's input messages, if the call transfers a volume or an image."""
 
     @property
     def is_transfer(self) -> bool:
@@ -57,7 +57,10 @@ class RequestHandler:
         history: UsageHistory,
         earlier: Collection[asyncio.Task[None]],
     ) -> None:
-        """`earlier` end the calls of former sessions. New calls, which may repeat those, wait for them."""
+        """`earlier` are the asyncio tasks that are still closing the calls of former sessions.
+
+        New calls wait for these tasks, because a new call may be the retry of an old call.
+        """
         self._node_id = node_id
         self._link = link
         self._runtime = runtime
@@ -76,7 +79,7 @@ class RequestHandler:
                 self._under_way[call.id].cancel()
             return
         work = _Work(call)
-        # Before the task runs: the agent's very next wait for the manager depends on it.
+        # Count the transfer before it runs: the agent's very next receive timeout depends on the count.
         self.transfers += work.is_transfer
         serving = self._under_way[call.id] = asyncio.create_task(self._serve(work))
         serving.add_done_callback(lambda _: self._forget(work))
@@ -110,7 +113,7 @@ class RequestHandler:
         finally:
             if work.one_off is not None:
                 work.one_off.desire(pb.TASK_STATE_SHUTDOWN)
-            # To the end: this task may be cancelled twice, by the broken stream and by the manager.
+            # Shielded, because this task may be cancelled twice: by the broken stream and by the manager.
             if work.execution is not None:
                 await self._closing.run_shielded(work.execution.close())
             elif work.is_transfer:
@@ -206,7 +209,7 @@ async def _start(work: _Work, machine: TaskMachine) -> Execution:
     work.execution = await machine.controller.connect(spec)
     await machine.start_for_client()
     if spec.tty:
-        # An engine accepts no size before the start.
+        # An engine accepts no terminal size before the container has started.
         await work.execution.resize(spec.size)
     return work.execution
 

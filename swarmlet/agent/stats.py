@@ -1,4 +1,4 @@
-"""What this node's tasks use: on request, and regularly for services that are scaled by their CPU use."""
+"""Measures the tasks' resource usage: on request, and regularly for services that autoscale by CPU use."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from swarmlet.api.taskstate import place_of
 from swarmlet.runtime.base import Usage
 
 INTERVAL_SECONDS = 1.0
-"""Between two measurements; the CPU usage is computed from their difference."""
+"""The time between two measurements. The CPU usage is computed from their difference."""
 METER_SECONDS = 15.0
-"""The same for `UsageMeter`, if the manager does not set it."""
+"""The time between two measurements of `UsageMeter`, unless the manager sets an interval."""
 TASKS_MAX = 1_000
-"""In one report."""
+"""The maximum number of tasks in one report."""
 
 log = structlog.get_logger(__name__)
 

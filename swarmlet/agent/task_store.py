@@ -1,7 +1,8 @@
 """Stores this node's tasks and the last endpoint table across restarts of the daemon.
 
-A file for each, replaced atomically. Not synced: they have to survive a restart of the daemon, but not one
-of the host, which ends the tasks; after that, other tasks may have their addresses.
+Each task has a file, and so has the table. Files are replaced atomically, but not synced: they must survive a
+restart of the daemon, but not a reboot. A reboot ends the tasks, and other tasks may then get their
+addresses.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ log = structlog.get_logger(__name__)
 
 
 class TaskStore(Protocol):
-    """Small and fast enough to be called on the event loop."""
+    """Stores this node's tasks. Its methods are fast enough to be called on the event loop."""
 
     def load(self) -> list[pb.Task]: ...
 
@@ -68,7 +69,7 @@ class FileTaskStore:
         try:
             _replace(path, task.SerializeToString())
         except OSError as error:
-            # The task can run all the same; after a restart, only a manager can tell this node of it.
+            # The task can still run, but a restarted daemon will learn of it only from a manager.
             log.error("cannot write a task's record", path=str(path), error=str(error))
 
     def remove(self, task_id: str) -> None:
@@ -85,7 +86,7 @@ class FileTaskStore:
 
 
 class TableMemory(Protocol):
-    """Both calls block."""
+    """Stores the last endpoint table. Both methods block."""
 
     def load(self) -> EndpointTable | None:
         """The last table saved since this host was booted; None if there is none."""

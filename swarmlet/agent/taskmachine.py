@@ -84,7 +84,7 @@ class TaskMachine:
         self.status.CopyFrom(task.status)
         self.desired = task.desired_state
         if task.one_off == pb.ONE_OFF_RUN and task.status.state >= pb.TASK_STATE_STARTING:
-            # Its client was connected to the daemon before this one.
+            # The client of this `service run` task was connected to the previous daemon.
             self.desired = max(self.desired, pb.TASK_STATE_SHUTDOWN)
         self._has_client = asyncio.Event()
         self._has_run = False
@@ -106,9 +106,9 @@ class TaskMachine:
         self._status_changed = asyncio.Event()
         self._is_still = asyncio.Event()
         self.life = asyncio.create_task(self._run())
-        """Runs the task. Begins after the current turn of the event loop, in which `lost` may be called.
+        """The asyncio task that drives this machine. If it is cancelled, the task's processes keep running.
 
-        If cancelled, the task's processes go on running.
+        It begins after the current iteration of the event loop, during which `lost` may still be called.
         """
 
     @property
@@ -117,7 +117,7 @@ class TaskMachine:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the task has ended or was told to, but something of it may still run."""
+        """Whether the task has ended or should stop, but some of its processes may still run."""
         return (self.has_ended or not taskstate.is_to_run(self.desired)) and not self._is_still.is_set()
 
     def desire(self, desired: TaskState.ValueType) -> None:
@@ -228,11 +228,11 @@ class TaskMachine:
             with self._explaining(lambda: "waits for its client to connect"):
                 await self._has_client.wait()
         if self.status.state < pb.TASK_STATE_RUNNING:
-            # An adopted task may not have started yet, and this server may be a copy of the node's.
+            # An adopted task may not have started yet, and this server may be a clone of the node.
             await self._has_session.wait()
         await self._wait_for_predecessors()
         if not taskstate.is_to_run(self.desired):
-            # The order to stop has ended one of these waits, and is about to cancel this.
+            # A request to stop has ended one of the waits above, and `_run` is about to cancel `_live`.
             await asyncio.Future()
         self._enter(pb.TASK_STATE_STARTING, "starting")
         async with AsyncExitStack() as running:
@@ -425,7 +425,7 @@ class TaskMachine:
                 options = pb.LogOptions(stdout=True, stderr=True, tail=OUTPUT_LINES)
                 async for record in self.controller.logs(options):
                     lines.append(record.data[-OUTPUT_LENGTH_MAX:].decode(errors="replace"))
-        # It is shown by clients that pass control characters on to the terminal.
+        # Some clients that show this output pass control characters on to the terminal.
         text = _CONTROL.sub("", "\n".join(lines))
         self._output = text[-OUTPUT_LENGTH_MAX:].strip("\n")
 

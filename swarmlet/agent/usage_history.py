@@ -1,7 +1,7 @@
 """What this node's tasks have used in the last hour, by service, for the dashboard's plots.
 
-Each node keeps its own, in memory, and is only asked while somebody looks. So it costs the leader nothing
-otherwise, and survives a change of leader.
+Each node keeps its own history in memory, and is queried only while a user views the plots. So the history
+costs the leader nothing at other times, and survives a change of leader.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS, USAGE_STEP_SECONDS
 
 _AT_ONCE: Final = 4
-"""Tasks that are measured together: an engine may take a second for each, and has other calls to answer."""
+"""How many tasks are measured at once: an engine may take a second for each, and has other requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """The average use of processors between two of the loop's times, and the memory at the second."""
+    """The average CPU use between the loop times `since` and `until`, and the memory use at `until`."""
 
     since: float
     until: float
@@ -33,9 +33,9 @@ class _Sample:
     cpu_percent: array[float]
     memory_bytes: array[float]
     routed_ids: tuple[str, ...] | None
-    """The services that had requests through this node's router; None without one."""
+    """The services that had requests through this node's router; None if the node has no router."""
     traffic: tuple[array[float], ...]
-    """For each field of `Totals`, its increase per second for these services."""
+    """For each field of `Totals`, its increase per second for each service in `routed_ids`."""
 
 
 class UsageHistory:
@@ -43,13 +43,13 @@ class UsageHistory:
         self._worker = worker
         self._samples: deque[_Sample] = deque(maxlen=USAGE_POINTS + 1)
         self._cpu_seconds: dict[str, float | None] = {}
-        """By the ids of the tasks that had started at the last sample; None if one was not measured."""
+        """The CPU seconds of each started task at the last sample, by id; None if it was not measured."""
         self._traffic = TrafficMeter()
 
     async def run(self) -> None:
         """Samples the services' CPU, memory and route traffic periodically, until cancelled."""
         clock = asyncio.get_running_loop().time
-        # Tasks that were taken over have used processors before.
+        # Adopted tasks have already used CPU time, which must not count towards the first sample.
         self._cpu_seconds = dict.fromkeys(machine.task.id for machine in self._worker.machines())
         self._traffic.measure(await self._worker.routers.traffic())
         since = clock()
@@ -77,7 +77,7 @@ class UsageHistory:
         position, traffic = 0, []
         for steps_ago in reversed(range(USAGE_POINTS)):
             at = now - steps_ago * USAGE_STEP_SECONDS
-            # The newest sample also stands for the time since.
+            # The newest sample also covers the time since it was taken.
             while position < len(samples) - 1 and samples[position].until < at:
                 position += 1
             cpu = memory = math.nan

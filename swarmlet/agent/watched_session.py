@@ -1,4 +1,4 @@
-"""Wraps the connection of one session: notes when the manager was last heard, and names unreachable ones."""
+"""Wraps a session's connection: records when the last message arrived, and reports unreachable managers."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ LATE_PERIODS = 0.5
 
 
 class Silence:
-    """Measures for how long a manager has said nothing, beginning with the attempt to connect."""
+    """Measures the time since a manager's last message, or at first since the attempt to connect."""
 
     def __init__(self) -> None:
         self._time = asyncio.get_running_loop().time
         self._since = self._time()
         self.has_heard = False
-        """Whether the manager has said anything."""
+        """Whether any message has arrived from the manager."""
 
     def record_message(self) -> None:
         self._since, self.has_heard = self._time(), True
@@ -33,8 +33,8 @@ class Silence:
 class WatchedSession:
     """Implements `link.LinkSession`.
 
-    `unreachable` are the addresses of managers that the first message names. `on_heartbeat` is called
-    whenever one is acknowledged, and ends the session by raising.
+    `unreachable` are the addresses of unreachable managers, which are added to the first message sent.
+    `on_heartbeat` is called whenever a heartbeat is acknowledged, and can end the session by raising.
     """
 
     def __init__(

@@ -31,7 +31,7 @@ from swarmlet.store.tables import data_of
 from swarmlet.util.task_set import TaskSet, cancel
 
 ASSIGNMENT_SECONDS = 2.0
-"""How long `assigned` waits: managers may ask for a task before this node is told of it."""
+"""How long `assigned` waits: a manager's request about a task may arrive before the task's assignment."""
 
 log = structlog.get_logger(__name__)
 
@@ -55,7 +55,7 @@ class Worker:
         self._tasks: dict[str, TaskMachine] = {}
         self._task_added = asyncio.Event()
         self.has_had_session = asyncio.Event()
-        """Set by the agent. No task is started before."""
+        """Set by the agent when its first session begins. No task is started until then."""
         self.has_older_leader = asyncio.Event()
         """Set by the agent: see `SessionInfo.evicts_unhealthy`."""
         self.returned_at = Timestamp()
@@ -68,13 +68,13 @@ class Worker:
         self._overlay_keys: pb.OverlayKeys | None = None
         self._publish_ipv6 = False
         self.services_digest = self.nodes_digest = b""
-        """The manager's digests of what it has told this node; see Assignments."""
+        """The manager's digests of the services and nodes that it has sent here; see `Assignments`."""
         self._secrets: dict[str, pb.Secret] = {}
         self._configs: dict[str, pb.Config] = {}
         # Tasks that were on the node when this daemon started, and have no machine yet.
         self._leftovers: set[str] = set()
         self._orphans: set[str] = set()
-        """Those of them that the managers do not want here, until they are removed."""
+        """An earlier daemon's tasks that are no longer assigned here, and have not been removed yet."""
         self._orphans_removed = False
         self._background = TaskSet()
         self.routers = Routers()
@@ -146,7 +146,7 @@ class Worker:
 
         The manager chooses them by the digests in the hello. Raises Unavailable if a service is unknown.
         """
-        # If the manager is wrong about them, the next hello must not repeat these digests.
+        # If the manager is wrong about what this node has cached, the next hello must not repeat the digests.
         self.services_digest = self.nodes_digest = b""
         kept = assignments.kept_service_ids
         if any(service_id not in self._services for service_id in kept):
@@ -187,9 +187,9 @@ class Worker:
         ]
 
     async def stop(self) -> None:
-        """Stops watching over the tasks, which go on running.
+        """Stops supervising the tasks, which keep running.
 
-        Removals under way are given up; `remove_all` begins them again.
+        Removals in progress are abandoned; `remove_all` begins them again.
         """
         await cancel(*(machine.life for machine in self._tasks.values()), *self._background.tasks)
         self._removing.clear()
@@ -211,7 +211,7 @@ class Worker:
         if machine is None:
             self._add(task)
             return
-        # Managers add the volumes that they have claimed for its slot since it started.
+        # Managers add the anonymous volumes that they have claimed for the slot since the task started.
         machine.task.unnamed_volumes.extend(task.unnamed_volumes[len(machine.task.unnamed_volumes) :])
         machine.task.stop_signal = task.stop_signal
         machine.task.stop_grace_period_ns = task.stop_grace_period_ns
@@ -221,7 +221,7 @@ class Worker:
         if task.desired_state > machine.desired:
             machine.desire(task.desired_state)
             self._note(machine)
-        # The status as managers know it may be final: they give up tasks of a node that was away for long.
+        # The managers' status may be terminal: they abandon the tasks of a node that stays unreachable.
         machine.task.status.CopyFrom(task.status)
         if task.status.state < machine.status.state:
             self._reporter.report(task.id, machine.status)
@@ -266,10 +266,10 @@ class Worker:
         ]
 
     def _may_overlap(self, machine: TaskMachine, other: TaskMachine) -> bool:
-        """Whether the task may start before the other one of its slot has stopped.
+        """Whether `machine` may start before `other`, a task of the same slot, has stopped.
 
-        Only if managers know that the other one is still stopping, as they have then let this one start, and
-        never if both write to the same data.
+        It may only if the managers know that `other` is still stopping, since they have then allowed the
+        overlap. It never may if both tasks write to the same data.
         """
         is_known = other.task.id not in self._removing and not is_terminal(other.task.status.state)
         has_same_data = bool(data_of(machine.task) & data_of(other.task))
@@ -321,7 +321,7 @@ class Worker:
             node_platform=self._description.platform,
         )
 
-    # ---- tasks from before that are no longer wanted
+    # ---- tasks of an earlier daemon that are no longer assigned
 
     def _remove_orphans(self, desired: set[str]) -> None:
         """Removes earlier tasks that are not `desired`. Once per daemon: all later ones have a machine."""
@@ -345,9 +345,9 @@ class Worker:
 
 
 def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange) -> pb.ServiceEndpoints:
-    """Returns `entry` with the change applied, as a copy: others may still use the old one.
+    """Returns a copy of `entry` with the change applied, because the original may still be in use.
 
-    Managers send only what changes in it.
+    Managers send only the endpoints that have changed.
     """
     endpoints = {endpoint.task_id: endpoint for endpoint in (*entry.endpoints, *change.endpoints)}
     for task_id in change.removed_task_ids:
@@ -355,7 +355,7 @@ def changed_entry(entry: pb.ServiceEndpoints, change: pb.ServiceEndpointsChange)
     updated = pb.ServiceEndpoints()
     updated.CopyFrom(entry)
     del updated.endpoints[:]
-    # In the order that a whole entry has.
+    # Sort by task id, which is the order in a complete entry.
     updated.endpoints.extend(endpoint for _, endpoint in sorted(endpoints.items()))
     return updated
 

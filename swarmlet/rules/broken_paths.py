@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class Report(NamedTuple):
-    """One node's report that its path to another is broken. Both are Ready."""
+    """One node's report that its network path to another node is broken. Both nodes are Ready."""
 
     reporter_id: str
     node_id: str
@@ -16,13 +16,13 @@ class Report(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """A node, and those with which its containers exchange no packets."""
+    """A node, and the peers with which its containers cannot exchange packets."""
 
     node_id: str
     others: frozenset[str]
     encrypted: bool
     is_at_fault: bool
-    """Whether the node has more broken paths than one of these. If not, nobody knows which end is."""
+    """Whether the node has more broken paths than one of `others`. If not, either end may be at fault."""
 
 
 def cuts(reports: Iterable[Report]) -> Iterator[Cut]:
@@ -37,7 +37,7 @@ def cuts(reports: Iterable[Report]) -> Iterator[Cut]:
         peers[one].add(other)
         peers[other].add(one)
     yield from _grouped(plain, encrypted=False)
-    # Where nothing passes at all, ESP is no further cause.
+    # A path that drops unencrypted packets too is not reported again for ESP.
     yield from _grouped({one: others - plain[one] for one, others in esp.items()}, encrypted=True)
 
 

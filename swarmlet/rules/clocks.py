@@ -1,4 +1,4 @@
-"""How errors and problems speak of clocks, and of managers that fail on each other's certificates. Pure."""
+"""Message texts about clocks, and about managers that refuse each other's certificates. Pure."""
 
 from __future__ import annotations
 

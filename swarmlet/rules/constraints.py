@@ -1,10 +1,10 @@
 """Placement constraints: `node.labels.zone == east`, `node.role != manager`.
 
-Read by the scheduler, the orchestrators and, to refuse nonsense early, by control.
-Syntax, case rules and error texts are SwarmKit's (manager/constraint): keys and
-values compare without case, the name of a label with it, and what a node does not have
-never meets `==` and always `!=`. Beyond SwarmKit a value may be in quotes, and a label's may
-be empty: `node.labels.jobs==` is met by a label without a value, not by a node without the label.
+The scheduler and the orchestrators evaluate them, and control parses them to refuse invalid ones early.
+Syntax, case rules and error texts are SwarmKit's (manager/constraint): keys and values are case-insensitive,
+and label names are case-sensitive. An attribute that a node lacks never satisfies `==`, and always satisfies
+`!=`. Unlike in SwarmKit, a value may be quoted, and a label's value may be empty: `node.labels.jobs==` is met
+by a label without a value, not by a node without the label.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What users are told about a copy of a node's server: `Node.copies`."""
+"""Messages about a copy, which is a cloned server that uses a node's identity. See `Node.copies`."""
 
 from __future__ import annotations
 
 from swarmlet.api import pb
 
 REPORT_SECONDS = 10.0
-"""How often a copy tells the leader that it is still there."""
+"""How often a copy reports to the leader that it is still running."""
 REMEDY = (
     'Switch the copy off, or make it a node of its own: on it, run "swarmlet swarm leave --force" and give '
     'it another hostname; then add it with "swarmlet node add USER@HOST"'

@@ -1,4 +1,4 @@
-"""Why a node is away: what it has announced (`NodeDescription.departure`), or that it fell silent."""
+"""Why a node is unavailable: it announced a departure (`NodeDescription.departure`), or missed heartbeats."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a service keeps of its `depends_on`, for the tasks that the swarm starts by itself."""
+"""The `depends_on` settings that a service stores, for the tasks that the swarm starts by itself."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
 def awaited_service_of(task: pb.Task) -> str:
     """Returns the name of the dependency that the task waits for; empty if there is none.
 
-    An older leader starts such a task, and leaves the name in it.
+    A leader of an older release starts such a task without clearing `awaited_service`.
     """
     return task.awaited_service if task.desired_state == task.status.state == pb.TASK_STATE_READY else ""

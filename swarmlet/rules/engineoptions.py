@@ -11,13 +11,13 @@ from swarmlet.api import pb
 @dataclass(frozen=True)
 class NewerOption:
     asked: str
-    """As the user knows it."""
+    """Describes the requested option in the user's terms, for messages."""
     api_version: tuple[int, int]
-    """The first that has it."""
+    """The first Engine API version that supports the option."""
     release: int
-    """The first of the engine that has it."""
+    """The first major release of Docker Engine that supports the option."""
     is_vital: bool
-    """Whether the task would be another one without it."""
+    """Whether the task depends on the option, so that a node with an older engine rejects the task."""
 
 
 def newer_options(spec: pb.ContainerSpec) -> Iterator[NewerOption]:
@@ -36,7 +36,7 @@ def engine_warnings(spec: pb.ContainerSpec, nodes: Iterable[pb.Node]) -> list[st
     """Returns warnings for the user about nodes whose engines are too old for options in `spec`."""
     options = list(newer_options(spec))
     if not options:
-        # As nearly always: thousands of nodes need not be looked at.
+        # This is the usual case, and avoids a scan of thousands of nodes.
         return []
     engines = [
         (node.description.hostname or node.id, _release(node.description.engine.engine_version))

@@ -16,11 +16,11 @@ from swarmlet.api import pb
 
 MASK = "********"
 _VALUE_LENGTH_MIN = 8
-"""Of a value that is looked for by itself. Shorter ones, like `true`, are part of errors by chance."""
+"""The minimum length of a value that is masked on its own. Shorter values, like `true`, match by chance."""
 _PART_LENGTH_MIN = 4
-"""Of a value with the name before it, and of what is left of a value where an error was cut."""
+"""The minimum length of a value together with its name, and of a value's remainder in a truncated error."""
 _CUT = "..."
-# Programs quote with escapes, also twice, and put several lines on one. So texts are compared without these.
+# Programs escape what they quote, sometimes twice, and join lines. So comparisons ignore escapes and spaces.
 _IGNORED = re.compile(
     r"\\++(?:x[0-9a-f]{2}|u[0-9a-f]{4}|[abfnrtv])?|[\s\x00-\x1f\x7f\u200b-\u200f\u2060\ufeff]"
 )
@@ -34,7 +34,7 @@ _URL_PASSWORD = re.compile(r"(://[^\s:/@]*+:)[^\s/@]++(?=@)")
 
 class _Text(NamedTuple):
     shown: str
-    """Its beginning: the name of a program, an option or a variable."""
+    """The prefix that stays visible: the name of a program, an option or a variable."""
     hidden: str
     mask: str = MASK
 
@@ -70,7 +70,7 @@ def _redacted(error: str, spec: bytes, scripts: tuple[str, ...], names: tuple[st
     ]
     parts = []
     position = 0
-    # Of two that begin together, the longer one counts.
+    # Of two spans with the same start, the longer span is used.
     for start, negated_end, mask in sorted(spans):
         if start >= position:
             parts += [error[position:start], mask]
@@ -122,7 +122,7 @@ class _Error:
                 yield self._positions[start], after
 
     def _occurrences(self, whole: str, shown_length: int) -> Iterator[tuple[int, int]]:
-        """Yields places in the compact error: of the whole text, and of what a cut has left of it."""
+        """Yields the spans in the compact error that match the whole text, or its truncated remainder."""
         compact = self._compact
         for start in _find_all(compact, whole[:_PART_LENGTH_MIN]):
             quoted = compact[start : start + len(whole)]

@@ -6,9 +6,9 @@ from swarmlet.api import pb
 
 HEARTBEAT_SECONDS = 1.0
 HEARTBEAT_SECONDS_MAX = 5.0
-"""Docker's. Swarms of thousands of nodes have it, unless their spec says otherwise."""
+"""Docker's default period. Swarms of thousands of nodes use it, unless their spec sets another period."""
 HEARTBEATS_PER_SECOND_MAX = 1_000
-"""Of all nodes together, until the period has reached its maximum."""
+"""The total rate of all nodes' heartbeats, beyond which the default period grows up to its maximum."""
 HEARTBEAT_JITTER = 0.1
 """Share by which each session's period differs, so that heartbeats do not come in step."""
 MISSED_PERIODS = 3
@@ -21,6 +21,6 @@ def heartbeat_period_seconds(cluster: pb.Cluster | None, node_count: int) -> flo
     # Every swarm begins with the default in its spec.
     if stored_seconds not in (0, HEARTBEAT_SECONDS):
         return stored_seconds
-    # In whole seconds: every agent is told when it changes.
+    # The period grows in whole seconds, because every agent is notified of each change.
     busy_seconds = node_count // HEARTBEATS_PER_SECOND_MAX
     return min(max(HEARTBEAT_SECONDS, busy_seconds), HEARTBEAT_SECONDS_MAX)

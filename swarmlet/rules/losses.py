@@ -6,7 +6,7 @@ from swarmlet.api import pb
 
 
 def loses_data(loss: pb.Loss) -> bool:
-    """Whether data is destroyed or abandoned. Commands that Docker does not have refuse that."""
+    """Whether data is destroyed or abandoned. Commands without a Docker equivalent refuse such a change."""
     return loss.kind in (pb.LOSS_KIND_LEFT_BEHIND, pb.LOSS_KIND_SECOND_WRITER, pb.LOSS_KIND_EMPTY_VOLUME)
 
 

@@ -12,7 +12,7 @@ PROBABLY_OUT_OF_MEMORY: Final = "killed, probably because it ran out of memory"
 NODE_OUT_OF_MEMORY: Final = "killed because its node ran out of memory"
 PROBABLY_NODE_OUT_OF_MEMORY: Final = "killed, probably because its node ran out of memory"
 NO_ROOM: Final = "not enough free memory"
-"""In the error of a task that waits because of measured memory."""
+"""Part of the error of a task that is pending because nodes have measured too little free memory."""
 TASK_SLICE: Final = "system-swarmlet_tasks.slice"
 """The systemd slice whose limit applies to all tasks of a node together."""
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 class Notice(NamedTuple):
     text: str
-    """What is the case, in one line without a full stop."""
+    """The finding, in one line without a full stop."""
     remedy: str = ""
     """What to do about it. It must also work after the command. It may have several lines."""
     is_destructive: bool = False

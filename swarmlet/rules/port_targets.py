@@ -1,7 +1,7 @@
 """The target ports of a task, and when a change of published ports requires a new task. Pure.
 
-Shared by all that have to come to the same result: the managers, which replace tasks and tell nodes where
-requests go; the nodes, which may be told by an older manager; and the command line, which waits for both.
+Three parties must come to the same result: the managers, which replace tasks and send the endpoint table; the
+nodes, which may get that table from an older manager; and the command line, which waits for both.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from swarmlet.rules.routes.spec import target_ports
 
 ALL_IPV6 = "::"
 IN_USE_ON_HOST = "in use on the host by"
-"""In the error of a port that a program of the host has. Commands recognise such errors by it."""
+"""Part of the error for a port that a program on the host has bound. Commands match on this text."""
 _NOWHERE = "192.0.0.8"
 """The IPv4 dummy address (RFC 7600), which no host has."""
 
@@ -65,10 +65,10 @@ def with_ipv6_addresses(service: pb.ServiceEndpoints) -> pb.ServiceEndpoints:
 def targets_in_task(own: Iterable[pb.PortConfig]) -> Callable[[pb.PortConfig], int | None]:
     """Returns a function that maps a service's published port to the task's target port, or to None.
 
-    `own` are the ports that the task was made with, perhaps thousands, of which only this call reads all.
-    A published port is looked up by its target, whatever the task published that as. If the task does not
-    have the target, an update gives the published port another one: until the task is replaced, it goes on
-    at the old one.
+    `own` are the ports that the task was created with. There may be thousands, so they are indexed once. A
+    port is first looked up by its target, whichever published number the task had for that target. If the
+    task lacks the target, an update has changed it: the task keeps serving the published port at the old
+    target until the task is replaced.
     """
     ingress = [port for port in own if port.publish_mode == pb.PUBLISH_MODE_INGRESS]
     targets = {(port.protocol, port.target_port) for port in ingress}
@@ -95,8 +95,8 @@ def with_targets(
 def serves(own: pb.EndpointSpec, desired: pb.EndpointSpec) -> bool:
     """Whether a task that was made for `own` can stay when its service publishes `desired`.
 
-    What an ingress port is published as, and that one is published no more, is the business of the
-    nodes, and so are the names of routes; a port in host mode belongs to the container.
+    Nodes can renumber or remove a published ingress port, and change the names of routes, without a new task.
+    A port in host mode belongs to the container.
     """
     if own == desired:
         return True

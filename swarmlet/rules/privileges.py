@@ -1,7 +1,7 @@
 """Which privileges on hosts a service requests, and which of them the cluster does not allow.
 
-Everything that changes a service's spec asks here: `control` for users, the orchestrator for automatic
-rollbacks and autoscaling.
+Everything that changes a service's spec checks these rules: `control` for users, and the orchestrator for
+automatic rollbacks and autoscaling.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Files of a Compose project that tasks mount: the form and the limits of the configs that hold them.
 
-A small file is a plain config. Anything else is a compressed tar archive, cut into several configs. A
-writable folder is a volume too: the node lays the archive with the same target over it. So is
-a writable file: its volume is a folder with that file alone.
+A small file is a plain config. Anything else is a compressed tar archive, split into several configs. A
+writable folder also has a volume, into which the node unpacks the archive with the same target. A writable
+file likewise has a volume, which holds only that file.
 """
 
 from __future__ import annotations
@@ -19,44 +19,52 @@ from swarmlet.api.features import DATA_FOLDERS_LEVEL
 ARCHIVE_ROOT: Final = PurePosixPath("mount")
 """The archive's first entry: the file or folder that is mounted."""
 GIT_HEADER: Final = "SWARMLET.git"
-"""On an archive's file: TRACKED or UNTRACKED. Without it, nobody knows whether git tracked the file."""
+"""The tar header that marks a file as TRACKED or UNTRACKED by git. If it is absent, that is unknown."""
 TRACKED: Final = "tracked"
 UNTRACKED: Final = "untracked"
 MODIFIED_HEADER: Final = "SWARMLET.modified"
-"""On a file that git does not track: its time of modification, in nanoseconds, when it was first sent."""
+"""The tar header with an untracked file's modification time, in nanoseconds, as of its first upload."""
 GENERATION_HEADER: Final = "SWARMLET.generation"
-"""On an archive's first entry. It changes when `up` cannot see the previous archive, as after `down`.
+"""The tar header, on the first entry, that names the archive's generation.
 
-Within a generation, `up` has decided which files go. Across two, a node removes only what git tracked.
+The generation changes when `up` cannot see the previous archive, as after `down`. Within a generation, `up`
+has decided which files are removed. Across generations, a node removes only files that git tracked.
 """
 PART_BYTES: Final = 1_000_000
 PACKED_BYTES_MAX: Final = 16 << 20
 UNPACKED_BYTES_MAX: Final = 100 << 20
 ENTRIES_MAX: Final = 10_000
 PROJECT_BYTES_MAX: Final = 32 << 20
-"""Of all configs for mounts. Managers keep them in memory, for each revision."""
+"""The total size of a project's configs for mounts. Managers keep them in memory, for each revision."""
 REMOTE_VOLUMES_MAX: Final = 200
-"""That a node reports, so that `up` can tell whether an external volume exists."""
+"""How many remote volumes a node reports. `up` uses them to check whether an external volume exists."""
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
 """Files that a folder may have and still count as empty."""
 BYTECODE: Final = "__pycache__"
-"""Python makes it again from the files beside it, so it is never data."""
+"""Python regenerates this folder from the source files, so it never counts as data."""
 RECORD: Final = ".swarmlet-files"
-"""In the volume of a folder: the FolderRecord that says which of its entries are the project's."""
+"""The file in a folder's volume with the FolderRecord, which lists the entries that are the project's."""
 FINGERPRINT_LENGTH: Final = 48
 """In the record, an entry's version is its fingerprint, followed by its octal mode."""
 FOLDER_LABEL: Final = "io.swarmlet.folder"
-"""On the volume of a folder that gets the project's files."""
+"""Marks the volume of a folder that gets the project's files."""
 FILE_LABEL: Final = "io.swarmlet.folder.file"
-"""On a mount of such a volume, if the target gets only one file of it; that file's name."""
+"""Marks a mount whose target gets only one file of a folder's volume. The value is the file's name."""
 DATA_LABEL: Final = "io.swarmlet.folder.data"
-"""On the volume of a folder that gets none, if it lies in another or is for a user; that user."""
+"""Marks the volume of a data folder, which gets no project files.
+
+It is set only if the folder lies inside a project folder, or is for a user other than root. The value is that
+user, or empty.
+"""
 DATA_VOLUMES_LABEL: Final = "io.swarmlet.folder.data-volumes"
-"""On a service: the volumes of its data folders, with commas. On the mounts, it would replace the tasks."""
+"""A service label that lists the volumes of its data folders, separated by commas.
+
+Adding a label to the mounts instead would replace the tasks.
+"""
 INNER_LABEL: Final = "io.swarmlet.folder.inner"
-"""On the mount of a subfolder's volume, which takes over what the volume around it has at that place."""
+"""Marks the mount of a subfolder's volume, which takes over the enclosing volume's files at that path."""
 COPIES_LABEL: Final = "io.swarmlet.folder.copies"
-"""On a container whose writable folders were listed as only files: what it writes there is not kept."""
+"""Marks a container whose writable folders are meant to be copies: what it writes there is not kept."""
 
 
 def path_key(path: str) -> str:
@@ -75,7 +83,7 @@ def link_digest(target: bytes) -> str:
 
 
 def is_project_file(file: pb.FileTarget) -> bool:
-    """Whether the target needs more of a node than a plain, read-only config does."""
+    """Whether the target is writable or part of an archive, unlike a plain config."""
     return file.writable or file.archive_part > 0
 
 

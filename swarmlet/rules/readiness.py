@@ -17,9 +17,9 @@ from swarmlet.rules.routes.spec import target_ports
 STALL_SECONDS = 120.0
 """How long an update waits for a new task's ports before it is listed as stalled."""
 TIMEOUT_SECONDS = 600.0
-"""How long it waits before it fails, unless the task's start period is longer."""
+"""How long an update waits for a task's ports before it fails, unless the task's start period is longer."""
 LOOPBACK_SECONDS = 60.0
-"""The same while the port is bound to loopback only."""
+"""Replaces TIMEOUT_SECONDS while an awaited port is bound to loopback only."""
 MOVED_SECONDS = 30.0
 """How long an unpublished port is awaited while the task listens elsewhere."""
 ROUTE_TIMEOUT_SECONDS, ROUTE_TIMEOUT_SECONDS_MIN = 120.0, 30.0

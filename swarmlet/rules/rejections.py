@@ -1,7 +1,7 @@
 """What a node could not run because it lacks something that other nodes may have, such as a folder.
 
-The memory is the ended tasks themselves. The scheduler avoids their nodes, the reaper keeps them, and the
-leader does not hold such a rejection against the service while another node is left to try.
+The ended tasks are the only record of these rejections. The scheduler avoids their nodes, the reaper keeps
+the tasks, and the leader does not count a rejection against the service while another node is left to try.
 """
 
 from __future__ import annotations
@@ -15,14 +15,17 @@ from swarmlet.rules.constraints import node_matches
 from swarmlet.rules.departure import takes_tasks
 
 NODES_TRIED_MAX = 5
-"""For what no task of the slot has had yet: it may be a typing error, which every node rejects."""
+"""How many nodes are tried for a setting that has never worked in the slot.
+
+The setting may be a typing error, which every node rejects.
+"""
 
 
 class Cause(NamedTuple):
     words: tuple[str, ...]
-    """Those of the engine or the runtime, of which the task's error has one."""
+    """Error phrases of the engine or the runtime. Any of them in a task's error identifies this cause."""
     demand: Callable[[pb.TaskSpec, pb.EndpointSpec], object]
-    """The settings that ask for it. While they stay the same, so does the cause."""
+    """Returns the settings that require what the node lacks. The cause holds while they are unchanged."""
 
 
 def _mounts(spec: pb.TaskSpec, kind: pb.MountType.ValueType) -> list[pb.Mount]:

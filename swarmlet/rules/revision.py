@@ -1,7 +1,7 @@
 """Decides whether a task matches its service's current spec or has to be replaced, and whether a
 gate holds that spec back (`manager.orchestrator.gate`).
 
-Shared by all that have to come to the same result: the manager, which replaces tasks, and what waits for it.
+The manager, which replaces tasks, and the code that waits for an update must come to the same result.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from swarmlet.rules.routes.spec import target_ports
 
 
 class Revision:
-    """What the tasks of a service should look like now; made per plan, remembers comparisons."""
+    """The current revision of a service, to compare tasks with. Made per plan; it caches comparisons."""
 
     def __init__(self, service: pb.Service, node_of: Callable[[str], pb.Node | None]) -> None:
         self._template = service.spec.task_template
@@ -29,8 +29,8 @@ class Revision:
     def is_outdated(self, task: pb.Task) -> bool:
         """Whether the task has to be replaced to match the service.
 
-        Not so when only the placement changed and the task's node satisfies the new one, or when its own
-        ports serve all that is published now.
+        A change of placement alone needs no new task if the task's node satisfies the new constraints. Nor
+        does a change of ports, if the task's own ports serve everything that is published now.
         """
         template = self._template
         if task.spec != template:
@@ -84,7 +84,7 @@ def revision_digest(spec: pb.ServiceSpec) -> bytes:
 
     They are hashed as JSON, since protobuf's encoding may differ between managers.
     """
-    # Slow to import for commands.
+    # Imported here, because the import would slow the start of commands.
     from google.protobuf.json_format import MessageToDict
 
     template = deepcopy(spec.task_template)
@@ -158,7 +158,7 @@ def note_new_data(service: pb.Service, spec: pb.ServiceSpec) -> None:
         return
     if not is_held_back(service) or not (gate.rotation_digest or gate.rotated_secrets):
         return
-    # Only secrets that the stable revision shares with the canaries: others are part of their release.
+    # Rotate only secrets that the stable revision uses too. Other secrets belong to the canaries' release.
     shared = {secret.secret_id for secret in gate.stable.spec.container_spec.secrets}
     before, after = (revision.task_template.container_spec.secrets for revision in (service.spec, spec))
     rotated = dict(gate.rotated_secrets)

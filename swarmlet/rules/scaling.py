@@ -1,4 +1,4 @@
-"""Sets a service's number of replicas, and says how to stop a service that has none."""
+"""Sets a service's number of replicas, and says how to stop a service that has no fixed number."""
 
 from __future__ import annotations
 

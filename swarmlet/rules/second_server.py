@@ -19,7 +19,7 @@ _SERVERS = re.compile(
 )
 _WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")
 _USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
-"""The next word is a user, who is often named like the server."""
+"""The word after one of these is a user name, which often equals the name of the server's program."""
 
 
 def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, running: pb.ServiceSpec) -> bool:
@@ -37,7 +37,7 @@ def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, runni
         return True
     if entrypoint != list(other.command) and spec.name != running.name:
         return False
-    # The entrypoints of official images take flags, or nothing, for their server's.
+    # The entrypoints of official images start the server if they get no arguments, or a flag comes first.
     return not args or args[0].startswith("-") or (bool(other.args) and args[: len(other.args)] == other.args)
 
 

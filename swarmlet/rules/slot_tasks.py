@@ -1,4 +1,4 @@
-"""How a slot and its update stand: which task counts, how the others have ended, and what follows. Pure.
+"""Derives the state of a slot, and the progress of its update, from the slot's tasks. Pure.
 
 The orchestrator acts on `SlotTasks`. Previews, waiting commands, `status` and the dashboard only read it.
 `waits` says what a task waits for.
@@ -42,18 +42,18 @@ class Phase(Enum):
     WAITING = auto()
     """Its task is wanted, and does not run yet."""
     EMPTY = auto()
-    """Its task has ended or was told to, and has no successor yet."""
+    """Its task has ended or should stop, and has no successor yet."""
     GIVEN_UP = auto()
-    """Its task has failed, and the restart policy wants no other."""
+    """Its task has failed, and the restart policy allows no further task."""
 
 
 class Progress(Enum):
     """How far a slot is with the update."""
 
     OUTDATED = auto()
-    """Serves, by a task of another revision."""
+    """A task of another revision serves in the slot."""
     IDLE = auto()
-    """Of another revision, and nothing in it serves."""
+    """The slot is still at another revision, and none of its tasks serves."""
     CHANGING = auto()
     """Its new task has not been ready yet."""
     DONE = auto()
@@ -66,9 +66,9 @@ class SlotTasks:
         self.tasks = sorted(tasks, key=age_order) if len(tasks) > 1 else list(tasks)
         """From the oldest to the newest."""
         self.current: list[pb.Task] = []
-        """Wanted up, and up to date with the service."""
+        """The tasks that are meant to run, and are up to date with the service."""
         self.outdated: list[pb.Task] = []
-        """Wanted up, but of another revision."""
+        """The tasks that are meant to run, but belong to another revision."""
         self._is_outdated = is_outdated
         for task in filter(is_desired_up, self.tasks):
             (self.outdated if is_outdated(task) else self.current).append(task)
@@ -100,7 +100,7 @@ class SlotTasks:
             and is_periodic_run(begun[-1])
             and all(task.desired_state == pb.TASK_STATE_READY for task in desired)
         ):
-            # The next task only waits for its turn.
+            # The next task only waits for its restart delay, so the last run represents the slot.
             return begun[-1]
         return max(reversed(completed or desired), key=lambda task: task.status.state, default=kept[-1])
 
@@ -116,7 +116,7 @@ class SlotTasks:
 
     @cached_property
     def awaited(self) -> pb.Task | None:
-        """The task that is yet to start, also beside one that runs."""
+        """The newest task that is yet to start, even if another task of the slot runs."""
         return next(filter(is_awaited, reversed(self.tasks)), None)
 
     @cached_property
@@ -153,7 +153,7 @@ class SlotTasks:
 
     @cached_property
     def recent(self) -> list[pb.Task]:
-        """The tasks after the last one of another revision. Earlier ones may be of an update long ago."""
+        """The tasks after the last outdated task. Earlier tasks may belong to an update long ago."""
         since = max((i + 1 for i, task in enumerate(self.tasks) if self._is_outdated(task)), default=0)
         return self.tasks[since:]
 
@@ -205,8 +205,8 @@ def slot_of(task: pb.Task) -> Key:
 def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
     """Returns a sort key that orders the tasks of a slot from the oldest to the newest.
 
-    By revision, a job's run and the sequence first: those are counted, while a clock may be set back
-    or differ from the clock of the leader before.
+    The revision, the job iteration and the sequence come before the creation time. They are counters, whereas
+    a clock may be set back, or differ from the previous leader's clock.
     """
     created = task.created_at
     counted = (task.spec_version.index, task.job_iteration.index, task.sequence)
@@ -269,7 +269,7 @@ def is_given_up(slot: Sequence[pb.Task]) -> bool:
     """Whether the slot of these tasks is empty because the restart policy allows no further task."""
     if any(map(is_desired_up, slot)):
         return False
-    # Not a stand-in that is being removed, because the task before it has returned.
+    # Skip a stand-in that is being removed because the task that it replaced has returned.
     last = max(
         (task for task in slot if task.desired_state != pb.TASK_STATE_REMOVE), key=age_order, default=None
     )

@@ -75,7 +75,7 @@ def _metadata(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     metadata = deepcopy(spec)
     metadata.ClearField("task_template")
     metadata.ClearField("mode")
-    # Clients differ in whether they send an empty one.
+    # Clients differ in whether they send an empty endpoint spec.
     metadata.endpoint_spec.SetInParent()
     return metadata
 

@@ -1,7 +1,7 @@
 """The signal and the grace period with which a task is stopped, also when its service has newer ones.
 
-A newer setting counts only where it cannot cut short the end of the old program: a longer period, and a
-signal that was chosen for the same image and command.
+A newer setting applies only if it cannot cut the old program's shutdown short: a longer period, or a signal
+that was chosen for the same image and command.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def take_stop_settings(task: pb.Task, service: pb.Service | None) -> None:
 def stop_warnings(before: pb.ContainerSpec, after: pb.ContainerSpec, older: Iterable[str]) -> Iterator[str]:
     """Says which of the changed settings do not reach the running tasks.
 
-    `older` are the hostnames of their nodes that stop tasks only by the settings they were started with.
+    `older` are the hostnames of nodes whose older release stops a task only with its original settings.
     """
     period, signal = format_duration(_period_ns(before)), before.stop_signal or "their image's signal"
     has_new_signal = before.stop_signal != after.stop_signal

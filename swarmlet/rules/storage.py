@@ -21,11 +21,11 @@ _OF_THE_SYSTEM = re.compile(
 
 
 class Storage(NamedTuple):
-    """A volume or a path of the node, and where a task has it."""
+    """A volume or a path of the node, and the target at which a task mounts it."""
 
     type: pb.MountType.ValueType
     source: str
-    """With templates unexpanded. Empty for a volume without a name."""
+    """The volume's name or the node's path, with templates unexpanded. Empty for an anonymous volume."""
     target: str
 
     @classmethod
@@ -51,7 +51,7 @@ class Storage(NamedTuple):
 
 
 def is_data_path(path: str) -> bool:
-    """Whether a path may hold a service's data. Tasks mount the others to use or watch their host."""
+    """Whether a path may hold a service's data. Tasks mount system paths to use or watch their host."""
     return not _OF_THE_SYSTEM.fullmatch(posixpath.normpath(path))
 
 

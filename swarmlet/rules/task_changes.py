@@ -31,7 +31,7 @@ class TaskChanges:
     removed: list[pb.Task] = field(default_factory=list)
     created: list[Slot] = field(default_factory=list)
     pre_start_steps: int = 0
-    """How many run before any task gets the new revision."""
+    """How many pre_start steps run before any task gets the new revision."""
     held_after: int = 0
     """The number of canaries, if the rollout is held at them."""
 
@@ -44,7 +44,8 @@ def task_changes(
 ) -> TaskChanges:
     """Predicts what happens to a service's tasks.
 
-    `current` is None for a new service, `spec` for one that is removed; `tasks` are all that it has.
+    `current` is None for a new service, and `spec` is None for a service that is being removed. `tasks` are
+    all tasks of the service.
     """
     tasks = [task for task in tasks if not task.one_off]
     if spec is None:

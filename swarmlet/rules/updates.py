@@ -59,7 +59,7 @@ class Started:
 
 @dataclass(frozen=True)
 class Progressed:
-    """The update is at work on the step that the message names."""
+    """The update has reached the step that the message names."""
 
     message: str = IN_PROGRESS
 
@@ -78,7 +78,7 @@ class Held:
 
 @dataclass(frozen=True)
 class SecretsRotated:
-    """The canaries run with new secret data, which the revision that they hold back now gets too."""
+    """The canaries run with new secret data, which the stable revision now gets too."""
 
     new_ids: Mapping[str, str]
 
@@ -102,7 +102,7 @@ class TaskFailed:
     has_no_node: bool = False
     is_rejected: bool = False
     rollback: Rollback | None = None
-    """None pauses the update."""
+    """The automatic rollback to start. If it is None, the update pauses."""
     is_overdue: bool = False
     """Whether the task keeps running, and was not ready in time."""
 
@@ -222,7 +222,7 @@ def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     is_in_flight = state in (*UPDATING, *PAUSED)
     if spec == service.spec:
         if state == pb.UPDATE_STATE_ROLLBACK_COMPLETED:
-            # Scripts take this state for the result of the deployment that has just succeeded.
+            # Scripts would mistake this state for the result of the deployment that has just succeeded.
             service.ClearField("update_status")
     elif change is Change.RELEASE or (change is Change.PLACEMENT and _only_moves_tasks(service)):
         _supersede(service, spec)
@@ -320,7 +320,8 @@ def _start(service: pb.Service, now: datetime) -> None:
     """Starts an update. Only a release has a first batch to pass."""
     is_new_change = service.update_status.state == pb.UPDATE_STATE_NONE and service.HasField("previous_spec")
     if is_verified(service):
-        # Only now is it known that a change of placement moves tasks. An older leader has stored nothing.
+        # The previous spec becomes the last good revision in two cases: a change of placement, which only now
+        # is known to move tasks, and a change by an older leader, which has stored no `last_good`.
         is_placement = classify(service.previous_spec, service.spec) is Change.PLACEMENT
         if is_new_change and (is_placement or not service.HasField("last_good")):
             service.last_good.CopyFrom(_as_last_good(service.previous_spec))
@@ -371,7 +372,7 @@ def _roll_back(service: pb.Service, rollback: Rollback, message: str) -> None:
     status.failed_image = service.spec.task_template.container_spec.image
     status.opened_paths[:] = rollback.opened_paths
     status.first_batch = pb.FIRST_BATCH_NOT_REQUIRED
-    # A spec version of its own, so that failures of the tasks that ran before it do not count.
+    # The rollback gets its own spec version, so that failures of earlier tasks do not count against it.
     status.first_spec_version = 0
     service.spec_version.index = max(service.version.index, service.spec_version.index + 1)
     service.spec.CopyFrom(rollback.spec)

@@ -16,22 +16,22 @@ from swarmlet.util.plurals import plural
 
 LOCAL_DRIVERS = ("", "local")
 LOST = " (lost)"
-"""After the hostname in a claim of a restored swarm, so that it never follows to a new host of that name."""
+"""Appended to a claim's hostname in a restored swarm, so that no new host of that name gets the claim."""
 SHARED = 1
 """The replica whose claim also counts for all tasks that do not need a volume of their own."""
 NAME_LENGTH_MAX = 255
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 ANONYMOUS = re.compile(r"[0-9a-f]{64}")
-"""The name that an engine gives a volume without one."""
+"""Matches the name that an engine gives an anonymous volume."""
 SHARED_FILE_SYSTEM = re.compile(
     r"nfs4?|cifs|smb3|lustre|gfs2|ocfs2|beegfs|gpfs"
     r"|(fuse\.)?(ceph|ceph-fuse|glusterfs|sshfs|juicefs|seaweedfs|mfs|moosefs|s3fs|gcsfuse|rclone)"
 )
 """The types that are known to be shared between hosts, as the kernel or fstab names them.
 
-FUSE also serves local disks, as with mergerfs, and virtiofs and 9p often a folder that only one virtual
-machine has. What is taken for local only makes a task wait, whereas the opposite mistake would start it
-without its data.
+FUSE also serves local disks, as with mergerfs. virtiofs and 9p often serve a folder that only one virtual
+machine has. Mistaking a shared file system for a local one only makes a task wait, whereas the opposite
+mistake would start the task without its data.
 """
 
 _IMPORT_SUFFIX = ".swarmlet-import"
@@ -136,7 +136,7 @@ def local_mounts(spec: pb.TaskSpec) -> list[pb.Mount]:
 def written_volumes(spec: pb.TaskSpec) -> list[str]:
     """The names, with templates unexpanded, of the local volumes that a task may write to.
 
-    Not the folders of a project: replicas and services are meant to share those.
+    A project's folders are left out, because replicas and services are meant to share them.
     """
     return sorted(
         {mount.source for mount in local_mounts(spec) if not mount.read_only and not is_folder(mount)}
@@ -178,7 +178,8 @@ def has_mounts(task: pb.Task) -> bool:
 def inherits_unnamed(task: pb.Task, placement: pb.Placement) -> bool:
     """Whether the task passes its anonymous volumes on to the next task of its slot.
 
-    Not by the swarm's default: that would bind every service whose image declares a volume to one node.
+    Only the service's own `pin_volumes` counts. The swarm's default would bind every service whose image
+    declares a volume to one node.
     """
     return placement.pin_volumes and task.slot > 0 and not task.one_off and not task.HasField("job_iteration")
 

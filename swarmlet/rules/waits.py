@@ -22,18 +22,18 @@ STALL_SECONDS = 300.0
 NOT_READY = "is not ready: "
 
 Stopping = Mapping[tuple[str, Key], pb.Task]
-"""By service and slot."""
+"""The tasks that are stopping, by service id and slot."""
 
 
 class Wait(NamedTuple):
     cause: str
     """Completes a sentence about the task, such as "waits for its image"."""
     hostname: str = ""
-    """Of the task's node, if it has one."""
+    """The hostname of the task's node; empty if the task has no node."""
     is_routine: bool = False
-    """Whether this is an ordinary step, of which nobody has reported anything."""
+    """Whether this is an ordinary step of a start, for which no error or wait reason was reported."""
     stalled_at: float = math.inf
-    """From when on it may not end by itself, in seconds since 1970."""
+    """The Unix time from which the wait counts as stalled, because it may not end by itself."""
 
     def sentence(self, name: str) -> str:
         """Returns a sentence like "web.1 on node1 is starting.", for the task called `name`."""

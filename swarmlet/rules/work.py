@@ -1,4 +1,7 @@
-"""Rules on the records of work that has several steps, for commands, control and the list of problems."""
+"""Rules on command records (`pb.Work`), which track commands that have several steps.
+
+Commands, control and the list of problems use them.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +10,23 @@ from typing import Final
 from swarmlet.api import pb
 
 LEASE_SECONDS: Final = 30
-"""A command that has not reported for this long counts as gone."""
+"""A command that has not renewed its lease for this long no longer counts as running."""
 RENEWAL_SECONDS: Final = LEASE_SECONDS / 3
 RESUME_SECONDS: Final = 24 * 3600
-"""Older work on nodes and hosts counts as given up."""
+"""After this time, an unfinished command on nodes or hosts counts as abandoned, and is not resumed."""
 
 BEGUN_LABEL: Final = "swarmlet.restart"
-"""On a node during its turn: the ids of the services that lacked tasks before, separated by commas."""
+"""Marks a node that is being restarted or upgraded.
+
+The value lists the ids of the services that already lacked tasks before, separated by commas.
+"""
 DRAINED_LABEL: Final = "swarmlet.upgrade"
-"""On a node that was drained for its turn: the availability that it had."""
+"""Marks a node that was drained for its restart or upgrade. The value is its previous availability."""
 REBOOT_LABEL: Final = "swarmlet.reboot"
-"""From a node's turn to the end of the run: the time, and the id of the boot that is to end."""
+"""Marks a node from the start of its reboot until the whole command ends.
+
+The value is the time at which the label was set, and the node's boot id before the reboot.
+"""
 
 _STACK: Final = "stack "
 

@@ -100,7 +100,7 @@ def allows_writers(spec: pb.ServiceSpec) -> bool:
 
 
 def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:
-    """Says why two tasks of a slot never run at once, whatever the order; empty if they may.
+    """Says why two tasks of a slot never run at once, whatever the update order; empty if they may.
 
     `earlier` are the specs of tasks that the service still has.
     """

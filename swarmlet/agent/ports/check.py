@@ -102,8 +102,8 @@ class PortCheck:
     async def _compare_queue(self, listener: SocketEntry, now: float) -> None:
         """Finds out whether a queue that has not become shorter has moved since the last snapshot.
 
-        It has if it has grown by less than the connections that have arrived. Counting those that have left
-        would be wrong: a connection that its client resets disappears from the table, but stays queued.
+        The queue has moved if it grew by less than the number of new connections. Counting departures would
+        be wrong: a connection that its client resets disappears from the socket table, but stays queued.
         """
         before = self._snapshot
         self._snapshot = _Snapshot(now, listener.queue_length, await self._sockets.queued(listener))

@@ -10,9 +10,12 @@ from swarmlet.rules.readiness import PORTS_MAX, published_ports, routed_ports
 
 SCAN_SECONDS_MAX = 30.0
 CALL_SCAN_SECONDS_MAX = 60.0
-"""Less than the two minutes for which conntrack remembers a closed connection."""
+"""The longest interval between conntrack scans. Conntrack forgets a closed connection after two minutes."""
 CHANGES_MAX = 20
-"""Each reported change is a write on all managers, and some programs open a port for every transfer."""
+"""Polling stops after this many changes of the listening ports.
+
+Each reported change is a write on all managers, and some programs open a port for every transfer.
+"""
 SHOWN_MAX = 10
 
 
@@ -21,7 +24,7 @@ class PortDiscovery:
         self.listening = set(reported.listening)
         self.called = set(reported.called)
         self.addresses: list[str] = []
-        """In the form of `ClosedPorts.listening`."""
+        """The addresses at which the task listens, in the form of `ClosedPorts.listening`."""
         self.on_loopback: set[int] = set()
         self.published = set(sorted(published_ports(task.endpoint.spec) | routed_ports(task))[:PORTS_MAX])
         self._sockets = sockets

@@ -76,7 +76,7 @@ class TaskSockets:
             port.target_port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS
         }
         self.has_table = False
-        """False if the kernel lacks sock_diag. Then only `connect` tells anything."""
+        """Whether the socket table can be read. Without sock_diag, only `connect` can check a port."""
 
     async def open(self, files: ExitStack) -> bool:
         """Opens the task's socket table and TCP counters; returns False on failure. Raises NotFound."""

@@ -96,7 +96,7 @@ class PortWatcher:
                         # All tasks poll at the same moments, so that an idle daemon wakes only once.
                         await asyncio.sleep(seconds - (loop.time() + 0.01) % seconds + 0.01)
         except NotFound:
-            # The controller is about to say why.
+            # The container is gone. The task controller is about to report why.
             if self._task.expected_ports.required or self._task.expected_ports.movable:
                 self.report.not_ready.reason = "its container has ended"
                 self.report.not_ready.is_starting = self._is_starting

@@ -1,6 +1,6 @@
 """Translates the endpoint table into Traefik's dynamic configuration.
 
-Names and paths go into rules as they are: control has accepted only characters that mean nothing there.
+Host names and paths go into Traefik's rules unescaped: control accepts no characters that are special there.
 The options of routes and trusted proxies are translated in `options`.
 """
 
@@ -33,22 +33,22 @@ from swarmlet.rules.routes.traffic import HOOK_PATH
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 THUMBPRINT_HEADER: Final = "Swarmlet-Thumbprint"
-"""The router adds it to challenges: their responder needs no state, also right after a restart."""
+"""Carries the ACME thumbprint. The router adds it, so the responder needs no state, even after a restart."""
 MARKER_STATUS: Final = 418
-"""What Traefik's service that does nothing responds."""
+"""The status with which Traefik's no-op service responds to a request for the marker path."""
 PRIORITY_MAX: Final = 1_000_000
-"""Above that of every route."""
+"""A router priority that is higher than the priority of every route."""
 
 _MIDDLEWARES: Final = {
     "to-https": {"redirectScheme": {"scheme": "https", "permanent": True}},
-    # For tasks that have crashed, or whose node has. Traefik repeats only what it has not begun to send.
+    # Covers a crash of a task or of its node. Traefik retries only requests that it has not begun to send.
     "retry": {"retry": {"attempts": 3}},
 }
-# Idle connections end before servers close them (2 s is common), which would fail a request on its way.
-# That also tells a draining task's last request from a connection that is merely kept.
+# The router closes idle connections before servers do (2 s is common), which would fail a request in flight.
+# The short timeout also distinguishes a draining task's last request from an idle keep-alive connection.
 _TRANSPORT: Final = {
     "forwardingTimeouts": {"dialTimeout": "2s", "idleConnTimeout": "1s"},
-    # Traefik's usual limit. A transport with a name would get Go's, which is 2.
+    # This is Traefik's default. A named transport would otherwise get Go's default, which is 2.
     "maxIdleConnsPerHost": 200,
 }
 
@@ -95,7 +95,7 @@ def traefik_config(
     if hosts and thumbprint:
         rule = f"PathPrefix(`{CHALLENGE_PATH}`) && {is_routed}"
         challenge = routers["http:challenge"] = _on_http(rule, PRIORITY_MAX, "thumbprint", "acme:challenge")
-        # A proxy in front may redirect the authority to HTTPS.
+        # A proxy in front may redirect the certificate authority to HTTPS.
         routers["https:challenge"] = challenge | {"entryPoints": ["https"], "tls": {}}
         middlewares["thumbprint"] = {"headers": {"customRequestHeaders": {THUMBPRINT_HEADER: thumbprint}}}
         services["acme:challenge"] = _balancer([f"http://127.0.0.1:{CHALLENGE_PORT}"])
@@ -219,7 +219,8 @@ def _refuse_dot_segments(routers: Json, middlewares: Json) -> None:
 def _serving_services(table: EndpointTable) -> Iterator[tuple[pb.Route, str, Tasks]]:
     """Yields each route with the name and the active tasks of its service.
 
-    While a route moves, two services have it. The one with tasks for it serves; of two such, the guarded one.
+    While a route moves, two services have it. The service that has tasks for the route serves it. If both
+    have tasks, the service whose route is guarded wins.
     """
     candidates = defaultdict(list)
     for service in table.services:
@@ -248,7 +249,7 @@ def _route_balancer(route: pb.Route, service_name: str, tasks: Tasks, transports
         # Tasks have no certificate for their addresses, which the swarm assigns.
         transports[name] = _TRANSPORT | {"insecureSkipVerify": True, "serverName": route.host.lstrip("*.")}
     if route.options.sticky:
-        # The cookie's value stands for a task's address and port, so routes to the same ones can share it.
+        # The cookie identifies a task's address and port, so routes to one service and port can share it.
         digest = hashlib.sha256(f"{service_name}:{route.target_port}".encode()).hexdigest()
         cookie = {"name": f"_{digest[:8]}", "secure": True, "httpOnly": True, "sameSite": "lax"}
         service["loadBalancer"]["sticky"] = {"cookie": cookie}

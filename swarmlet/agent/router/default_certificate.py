@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 
 from swarmlet.api import pb
 
-# Nobody trusts it, so its dates mean nothing. The second one says "no end" (RFC 5280, 4.1.2.5).
+# No client trusts the certificate, so its dates do not matter. The end means "no expiry" (RFC 5280, 4.1.2.5).
 _NOT_BEFORE, _NOT_AFTER = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 

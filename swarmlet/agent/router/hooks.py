@@ -1,4 +1,4 @@
-"""Passes the calls of hooks under routed names on to the leader."""
+"""Forwards to the leader the hook calls that the router receives at the host names of routes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, ResourceExhausted, SwarmletError, Unavailable
 
 UNKNOWN_PER_SECOND_MAX: Final = 10
-"""Anybody can send guesses, and each costs the leader a request."""
+"""The rate limit for unknown hooks: anybody can send guesses, and each costs the leader a request."""
 _KNOWN_MAX: Final = 1_000
 
 
@@ -19,7 +19,7 @@ class HookRelay:
     def __init__(self, send: Callable[[pb.HookCall], Awaitable[None]]) -> None:
         self._send = send
         self._known: deque[bytes] = deque(maxlen=_KNOWN_MAX)
-        """The digests of hooks that have worked: guesses do not hold their calls up."""
+        """The digests of hooks that have worked. They skip the rate limit, so guesses cannot block them."""
         self._unknown_at: deque[float] = deque(maxlen=UNKNOWN_PER_SECOND_MAX)
 
     async def call(self, digest: bytes, is_push: bool) -> None:

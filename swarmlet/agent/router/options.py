@@ -30,7 +30,7 @@ from swarmlet.rules.routes.router import AGENT_ENTRY_POINT, AGENT_PORT
 from swarmlet.rules.routes.spec import PATH_LENGTH_MAX, route_name
 
 PRIORITY_STEP: Final = 4
-"""Between the priorities of routes. A route also uses the three above its own, and the one below."""
+"""The step between route priorities. A route also uses three priorities above its own, and one below."""
 UNAVAILABLE: Final = "route:unavailable"
 """A service without servers."""
 REFUSE: Final = {"ipAllowList": {"sourceRange": ["255.255.255.255/32"]}}
@@ -42,7 +42,7 @@ _RECORD: Final = "agent:options"
 _SLASH: Final = r"(/|\\|%2f|%5c)"
 _PARAMETERS: Final = "(;|%3b)"
 _SEGMENT_END: Final = rf"\s*({_SLASH}|{_PARAMETERS}|%3f|%23|\x00|$)"
-"""Also what ends a path for servers that trim it, or decode it before they split it."""
+"""Matches the end of a path segment, also for servers that trim a path, or decode it before splitting it."""
 _ROOT: Final = {"redirectRegex": {"regex": "^(https?://[^/?]*)[^?]*", "replacement": "${1}/"}}
 """A middleware that lets only the target / pass, with its query."""
 # Traefik lets a trusted proxy set these, and most proxies pass on what their client has sent.
@@ -53,10 +53,10 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True)
 class Access:
-    """What decides about requests, besides the routes themselves."""
+    """The settings, other than the routes themselves, that decide whether a request may pass."""
 
     passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """As in RoutePasswords."""
+    """The contents of the password files by secret name, as in `RoutePasswords`."""
     trusted_proxies: Sequence[str] = ()
     keeps_paths: bool = False
     """Traefik does not resolve "." and ".." in paths before it chooses a route."""
@@ -111,8 +111,8 @@ class OptionTranslator:
         if proxied != direct:
             rule = f"{proxied['rule']} && ({self._from_proxy})"
             self._routers[f"{name}:proxied"] = proxied | {"rule": rule, "priority": direct["priority"] + 1}
-        # The proxy has ended TLS. A redirect to HTTPS would bring the client back here.
-        # The entry point has removed this header from the requests of all but trusted proxies.
+        # The proxy has terminated TLS, so a redirect to HTTPS would bring the client back here. The entry
+        # point has removed X-Forwarded-Proto from the requests of all but trusted proxies.
         self._routers[f"{name}:http"] = {key: value for key, value in proxied.items() if key != "tls"} | {
             "entryPoints": ["http"],
             "rule": f"{proxied['rule']} && HeaderRegexp(`X-Forwarded-Proto`, `^(https|wss)$`)",
@@ -156,7 +156,7 @@ class OptionTranslator:
     def _forward_auth(self, auth: pb.ForwardAuth, login: pb.Route) -> Json:
         """Returns the middleware that asks the tasks behind the route `login`.
 
-        It takes a single URL. That leads back to the router, which balances and retries.
+        The middleware accepts only one URL. The URL leads back to the router, which balances and retries.
         """
         name, prefix = f"login:{auth.service}:{auth.port}", f"/login/{auth.service}/{auth.port}"
         headers = {"Host": login.host.lstrip("*."), "X-Forwarded-Prefix": ""}
@@ -198,7 +198,7 @@ class OptionTranslator:
 
         Examples are /ADMIN, /;x/admin and /x/..%2Fadmin, which another route would serve without the guard.
         """
-        # Dots lead out of any route of the name, also a longer one.
+        # Dot segments can lead out of any route of this host, even a route with a longer path.
         refused = {f"{route.host}:dots": (f"{_SLASH}[.][.]?{_SEGMENT_END}", _PRIORITY_ABOVE_ROUTES)}
         if route.path:
             # Servlet containers drop the parameters of each segment, and then the empty segments.
@@ -238,7 +238,7 @@ def recorded_routes(table: EndpointTable) -> Json:
 def passwords_in(text: bytes, table: EndpointTable) -> dict[str, str]:
     """Returns the passwords that a configuration was made with.
 
-    Raises LookupError if it has other options than `table`: a table from the disk may lack the newest guard.
+    Raises LookupError if its route options differ from `table`'s: a saved table may lack the newest guard.
     """
     middlewares = json.loads(text)["http"]["middlewares"]
     if _RECORD in middlewares and middlewares[_RECORD] != recorded_routes(table)[_RECORD]:

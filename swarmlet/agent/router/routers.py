@@ -1,4 +1,4 @@
-"""Keeps the node's routers as the assignments want them, and tells when they are.
+"""Configures the node's routers from the assignments, and lets callers wait until that has taken effect.
 
 The agent hands over every assignment, and its worker starts tasks through `running`. Keys are only in
 memory, and in the routers' files, which are in a tmpfs and end with their tasks.
@@ -38,9 +38,9 @@ START_SECONDS = 60.0
 REQUESTS_SECONDS = 5.0
 """How long the stop of a task waits for the requests that the router has sent to it."""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.01, 0.2
-"""Traefik announces neither that it has read a file nor that a request has ended."""
+"""The agent must poll: Traefik signals neither that it has read a file nor that a request has ended."""
 WRITE_AGAIN_SECONDS = 10.0
-"""After a failure, or while the router does not apply the file."""
+"""How long until the file is written again, if the write has failed or the router has not applied it."""
 FILE_NAME = "routes.yml"
 
 log = structlog.get_logger(__name__)
@@ -52,15 +52,15 @@ class _Router:
     written: str = ""
     """The marker of the configuration in its file."""
     applied: int = 0
-    """The newest version of the table that it serves by."""
+    """The newest version of the endpoint table that the router has loaded."""
     instance: Instance | None = None
-    """None until it may have clients."""
+    """The handle of the running router; None until the router may have clients."""
 
 
 class Routers:
     def __init__(self) -> None:
         self.hooks: HookRelay | None = None
-        """Takes the calls of hooks under routed names."""
+        """Receives the hook calls that arrive at the host names of routes."""
         self._table = EndpointTable()
         self._certificates: dict[str, pb.KeyPair] = {}
         self._thumbprint = ""
@@ -73,7 +73,7 @@ class Routers:
         self._expected: set[str] = set()
         """The tasks of routers that serve, but that this daemon has not reached yet."""
         self._draining: dict[str, float] = {}
-        """By the address of a task that routers have dropped: until when its requests are waited for."""
+        """The deadline for the open requests of each draining task, by the task's address."""
         self._changed = asyncio.Event()
 
     def expect(self, task: pb.Task, life: asyncio.Task[None]) -> None:
@@ -146,7 +146,7 @@ class Routers:
             await controller.start()
             yield
             return
-        # Only here: most nodes never need its HTTP server.
+        # Imported here, because most nodes never need the module's HTTP server.
         from swarmlet.agent.router.instance import entered
 
         router = _Router(task)
@@ -160,7 +160,7 @@ class Routers:
                     raise NotFound("the router has no container")
                 instance = await stack.enter_async_context(entered(namespace, self.hooks))
             except NotFound:
-                # It has ended, and the controller knows why.
+                # The router has ended, and `controller.wait` raises the reason if it has failed.
                 await controller.wait()
                 raise TaskFailed("the router has ended") from None
             self._routers.add(router)
@@ -244,7 +244,7 @@ class Routers:
         if router.written == config.marker:
             return
         try:
-            # To the end: otherwise the thread could write keys after the task's files were removed.
+            # Wait even if cancelled, or the thread could write keys after the task's files were removed.
             await run_to_completion(asyncio.to_thread(_replace_config, router.task, config.text))
         except OSError as error:
             log.error("cannot write the router's configuration", task=router.task.id, error=str(error))
@@ -254,7 +254,7 @@ class Routers:
     async def _has_connections(self, addresses: set[str]) -> bool:
         """Whether any router has a connection to one of the addresses."""
         for router in list(self._routers):
-            # It may have stopped while another one was asked.
+            # This router may have stopped while another router was queried.
             if router.instance is not None and addresses & await router.instance.peers():
                 return True
         return False

@@ -22,7 +22,7 @@ _SAMPLE: Final = re.compile(
     r'(?:,le="(?P<bound>[^"]+)")?\} (?P<value>\S+)$'
 )
 _STREAMS: Final = ("websocket", "sse")
-"""Their duration is that of a visit, and no response time."""
+"""Streaming protocols. Their requests last as long as a visit, so they do not count as response times."""
 
 
 class RouteKey(NamedTuple):
@@ -55,7 +55,7 @@ class Totals(NamedTuple):
 
 
 class TrafficMeter:
-    """Turns the totals of routes into what each service has had since the last time."""
+    """Turns the routes' cumulative counters into each service's traffic since the last measurement."""
 
     def __init__(self) -> None:
         self._before: dict[str, Totals] | None = None
@@ -68,7 +68,7 @@ class TrafficMeter:
         if traffic is None:
             return {}
         before, self._before = self._before, {key.route: _totals(counts) for key, counts in traffic.items()}
-        # A router that was taken over has counted before.
+        # The first measurement is only a baseline: an adopted router has already counted earlier requests.
         if before is None:
             return {}
         increases: dict[str, Totals] = {}

@@ -30,7 +30,7 @@ _CREDENTIALS: Final = frozenset({"Authorization", "Cookie"})
 """A login service may replace these, but no task trusts them, and clients of other routes need them."""
 _SEPARATORS: Final = "-_.!#$%&'*+^`|~"
 _LISTED_WORDS_MAX: Final = 3
-"""Such a name has 225 spellings."""
+"""Header names of up to this many words are removed by listing all spellings. Three words have 225."""
 
 
 def user_headers(route: pb.Route) -> set[str]:

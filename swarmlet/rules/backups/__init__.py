@@ -1,1 +1,1 @@
-"""Which data a backup covers, which of it is a database's, and how the jobs of backups stand. Pure."""
+"""Which data a backup covers, which data belongs to a database, and the state of backup jobs. Pure."""

@@ -14,7 +14,7 @@ from swarmlet.rules.volumes import describe_volumes, local_mounts, unwritten_fol
 from swarmlet.util.plurals import plural
 
 NO_BACKUP_LABEL = "swarmlet.no-backup"
-"""Of a service: the paths in its containers, separated by commas, whose volumes need no backup."""
+"""A service label that lists the container paths, separated by commas, whose volumes need no backup."""
 ADVICE = (
     'Add "backup" below x-swarmlet, or use --backup-cron. '
     f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
@@ -24,7 +24,7 @@ PATH_ADVICE = (
     f"--backup-command. The service label {NO_BACKUP_LABEL}=PATH says that the mount at PATH needs none"
 )
 VOLUMES_SHOWN_MAX = 100
-"""In the status of a backup."""
+"""The maximum number of volumes that the status of a backup lists."""
 _REPLICAS_MAX = 100
 
 

@@ -15,7 +15,7 @@ from swarmlet.rules.storage import data_mounts
 from swarmlet.rules.volumes import local_mounts
 
 _DEPTH_MAX = 3
-"""PostgreSQL's image has its files in 18/docker, and many users choose a subfolder."""
+"""How deep to search a volume. PostgreSQL's image uses 18/docker, and many users choose a subfolder."""
 
 
 class DataDirectory(NamedTuple):
@@ -50,7 +50,8 @@ def directory_in(spec: pb.ServiceSpec, volume: str) -> DataDirectory | None:
 def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.Mount]:
     """Returns the volumes and paths that are known to have a database's files.
 
-    Those are at a directory of the official images or PGDATA. For a server, any mount with data may be it.
+    These are the mounts at an official image's data directory or at PGDATA. If a database server has no such
+    mount, all its `data_mounts` count.
     """
     container = task.container_spec
     written = [mount for mount in container.mounts if mount.source and not mount.read_only]

@@ -1,4 +1,4 @@
-"""The jobs that use the repository, and how each one stands. For the leader, commands, pages and metrics."""
+"""The jobs that use the backup repository, and their states. For the leader, commands, pages and metrics."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ STATE = "state"
 PRUNE = "prune"
 CHECK = "check"
 CLUSTER_JOBS = (STATE, PRUNE, CHECK)
-"""Their keys, and their fields in ClusterBackups. The key of a service's job is the service's id."""
+"""The keys of cluster jobs, also their fields in ClusterBackups. Service jobs are keyed by service id."""
 REHEARSAL = "/rehearsal"
-"""After the service's id, in the key of the job that rehearses its restore."""
+"""Appended to a service's id to form the key of its restore test job."""
 OVERDUE_AFTER = timedelta(hours=1)
 DEFAULT_RETENTION = pb.BackupRetention(last=3, daily=7, weekly=4, monthly=6)
 _SCHEDULES = {STATE: "17 2 * * *", PRUNE: "", CHECK: "47 4 * * 0"}
@@ -28,7 +28,7 @@ _TITLES = {
 class BackupJob(NamedTuple):
     key: str
     service: str
-    """The name; empty for the cluster's jobs."""
+    """The service's name; empty for the cluster's jobs."""
     schedule: pb.Schedule
     """Without `cron` if the job only follows another one."""
     status: pb.BackupStatus

@@ -17,7 +17,7 @@ from swarmlet.api import pb
 
 def with_placeholders(routes: Sequence[pb.Route]) -> Iterator[pb.Route]:
     """Yields the routes for the endpoint table, with a placeholder after each that old nodes must refuse."""
-    # Such nodes would pass other spellings of a guarded path, like /ADMIN, on through a shorter route.
+    # Older nodes would pass other spellings of a guarded path, like /ADMIN, on through a shorter route.
     guarded = {(route.host, route.target_port) for route in routes if is_guarded(route)}
     for route in routes:
         yield (entered := _with_label(route, "*.", "_."))
@@ -31,7 +31,7 @@ def task_routes(own: Sequence[pb.Route], routes: Sequence[pb.Route]) -> pb.TaskR
     `routes` are the service's routes in that table.
     """
     own = [*own, *(_with_label(route, "*.", "_.") for route in own if route.host.startswith("*."))]
-    # Unless the task has the placeholders' port, such nodes look for its port by the route's name.
+    # Unless the task has the placeholders' port (0), older nodes look its port up by the route's name.
     return pb.TaskRoutes(routes=[*own, pb.Route()] if any(map(_is_placeholder, routes)) else own)
 
 

@@ -1,6 +1,6 @@
 """The router: the global service of Traefik that carries the traffic of all routes.
 
-What the leader, which makes the service, and the agents, which configure its tasks, agree on.
+These definitions are shared by the leader, which creates the service, and the agents, which configure it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ ENTRY_POINTS: Final = {"http": 80, "https": 443}
 """Traefik's names for the ports that the router publishes on its node."""
 AGENT_ENTRY_POINT: Final = "agent"
 AGENT_PORT: Final = 8081
-"""On the container's loopback interface: here the agent asks which configuration is in use."""
+"""The port on the container's loopback interface at which the agent queries which configuration is in use."""
 CHALLENGE_PORT: Final = 8082
-"""On the container's loopback interface: here the agent answers ACME challenges."""
+"""The port on the container's loopback interface at which the agent responds to ACME challenges."""
 CONFIG_DIRECTORY: Final = "/swarmlet"
-"""In the container. It is in the node's memory, and the agent writes to it."""
+"""The container path of the configuration. It is in the node's memory, and the agent writes to it."""
 
 
 def is_router(task: pb.Task) -> bool:

@@ -101,7 +101,7 @@ def target_ports(routes: Iterable[pb.Route]) -> set[int]:
 def target_in_task(route: pb.Route, own: Sequence[pb.Route]) -> int | None:
     """Returns the port at which a task created with the routes `own` serves `route`; None if it does not.
 
-    If an update has given the route another port, the task goes on at the old one until it is replaced.
+    If an update has changed the route's port, the task keeps serving at the old port until it is replaced.
     """
     if route.target_port in target_ports(own):
         return route.target_port
@@ -117,7 +117,7 @@ def target_in_endpoint(route: pb.Route, endpoint: pb.TaskEndpoint) -> int | None
 
 
 def _punycode(text: str) -> str:
-    # Only here: its tables take long to load. Python's own codec has rules that browsers have given up.
+    # Imported here, because its tables load slowly. Python's own codec follows rules that browsers abandoned.
     import idna
 
     try:

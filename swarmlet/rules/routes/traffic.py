@@ -10,7 +10,7 @@ from swarmlet.rules.routes.router import AGENT_ENTRY_POINT, ENTRY_POINTS
 RESPONSE_SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """The bounds of the buckets for response times."""
 HOOK_PATH: Final = "/.well-known/swarmlet/hooks/"
-"""Under every routed name, followed by a hook's secret."""
+"""The path prefix of hooks at every routed host name. A hook's secret follows it."""
 
 _METRICS: Final = (
     f"--metrics.prometheus.entryPoint={AGENT_ENTRY_POINT}",
