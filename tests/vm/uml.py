@@ -3,6 +3,9 @@
 It runs programs on the real processor. QEMU without KVM emulates them, and would take hours to install three
 machines. It has IPVS, but of nftables nothing for IPv4, so rules are those of iptables' legacy
 variant there.
+
+It panics on processors with AMX, whose registers do not fit into its fixed buffer of 2,696 bytes. No newer
+build of Debian helps: 6.12 has the same buffer, and 7.2 has no packet filter for IPv4, which Docker needs.
 """
 
 from __future__ import annotations
