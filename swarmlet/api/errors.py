@@ -92,7 +92,7 @@ class TooOld(FailedPrecondition):
 
 
 class Superseded(FailedPrecondition):
-    """A newer command has taken over the work that the request belongs to."""
+    """A newer command has replaced the command record that the request names."""
 
     kind = "overtaken"
 

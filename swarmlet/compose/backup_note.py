@@ -11,7 +11,10 @@ from swarmlet.rules.backups.coverage import needs_backup
 
 
 def backup_note(services: Mapping[str, Any], name: str, mount: Mapping[str, Any]) -> str:
-    """Returns " (no backup)" or nothing. `mount` is one of service `name`, and becomes a local volume."""
+    """Returns " (no backup)" if the mount needs a backup and no service makes one, otherwise "".
+
+    `mount` belongs to the service `name`, and becomes a local volume.
+    """
     chosen, labels = services[name].get(EXTENSION, {}), services[name].get("deploy", {}).get("labels", {})
     spec = pb.ServiceSpec(labels={key: str(value) for key, value in labels.items()})
     placement = pb.Placement(

@@ -161,7 +161,7 @@ class AuditedAgents:
 def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> None:
     """Adds to the log entry of a transaction what the history is to keep of it; see `Store.annotate`.
 
-    Raises Superseded if the call belongs to work that another command has taken over.
+    Raises Superseded if the call belongs to a command that a newer command has superseded.
     """
     view = store.view
     if view.feature_level < DEPLOYMENTS_LEVEL:

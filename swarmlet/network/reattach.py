@@ -38,11 +38,11 @@ async def plug_in_again(
     *,
     host: Path = _OWN_NAMESPACE,
 ) -> int:
-    """Restores the interfaces that containers have lost.
+    """Recreates the overlay interfaces that containers have lost, and returns how many it has restored.
 
-    `lost`: as `Repairs.lost`. `host`: the namespace where `attach` leaves interfaces. Returns how many were
-    restored. Leaves out containers that the engine has not plugged in yet, or not any more. Raises
-    SwarmletError or OSError for the first that is refused.
+    `lost` has the network id and MAC address of each interface. `attach` creates interfaces in the namespace
+    `host`. Skips containers that the engine has not connected yet, or has disconnected. Raises SwarmletError
+    or OSError at the first failure.
     """
     by_place = {(each.network_id, mac_of(each.ip)): each for each in joined if each.sandbox}
     restored = 0

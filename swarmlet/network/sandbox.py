@@ -142,7 +142,10 @@ class Sandbox:
         self._namespace = namespace
 
     async def watch_interfaces(self, made: Callable[[], object]) -> None:
-        """Calls `made` when the container first makes an interface, if its balancer needs a sync for that."""
+        """Calls `made` when the container first creates a network interface of its own.
+
+        Does nothing unless the balancer is IPVS, which then needs a sync.
+        """
         namespace = self._namespace
         if namespace is None or self._balancer is None or self._balancer.name != "ipvs":
             return

@@ -93,9 +93,9 @@ async def move_volume(
 
 
 def _earlier_move(view: Tables, key: VolumeKey, target: pb.Node) -> pb.MoveVolumeResponse | None:
-    """Answers for a volume that is on its way to the target, or has got there, perhaps as a companion.
+    """Returns the response for a volume that is already moving or has moved to `target`, otherwise None.
 
-    So a script that moves a service's volumes one by one does not fail at the second.
+    A service's volumes move together, and a script that moves them one by one must not fail at the second.
     """
     claim = claim_of(view, key)
     if claim is None:

@@ -221,7 +221,7 @@ class _Network(client.ClientNetwork):
         self.session.mount("https://", _TrustingAdapter(roots_pem))
 
     def post(self, *args: Any, **kwargs: Any) -> requests.Response:
-        """Sends a request, again if its nonce is refused: any may be, and the library tries only two."""
+        """Sends a request, and retries on `badNonce`. The library retries only once."""
         for _ in range(_NONCE_ATTEMPTS - 1):
             try:
                 return super().post(*args, **kwargs)

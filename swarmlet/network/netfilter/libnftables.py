@@ -61,7 +61,10 @@ class Generations:
         return self._known.get(table) == generation()
 
     def assume(self, table: str) -> None:
-        """Notes that the table is as it was written, or will be after `transact`. Raises BalancerFailed."""
+        """Records the table as up to date at the ruleset's current generation. Raises BalancerFailed.
+
+        Call it just before verifying the table, or before rewriting it in `transact`.
+        """
         self._known[table] = generation()
 
     def forget(self, table: str) -> None:

@@ -224,7 +224,7 @@ def encode_attribute(number: int, value: bytes) -> bytes:
 
 
 def nested(attrs: Mapping[str, object]) -> dict[str, object]:
-    """The value of an attribute that consists of others."""
+    """Builds a nested netlink attribute."""
     return {"attrs": list(attrs.items())}
 
 

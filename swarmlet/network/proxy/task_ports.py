@@ -229,7 +229,10 @@ def _release(held: _Held) -> None:
 
 
 async def _listen_if_free(held: _Held, pool: BackendPool, port: pb.PortConfig, host: str) -> None:
-    """Listens on an IPv6 address and notes the port's number, unless the engine or the program has it."""
+    """Listens on an IPv6 address, and stores the bound port in `port.published_port`.
+
+    A failure is only logged, because the engine or the task's program may listen there already.
+    """
     try:
         port.published_port = await _listen(held, pool, port.protocol, (host, port.published_port))
     except OSError as error:

@@ -116,9 +116,10 @@ def bring_files(
 def translate_with(
     client: Client, keys: Collection[str], adapt: Callable[[Application], None] = lambda _: None
 ) -> tuple[Application, Translation, Swarm]:
-    """Translates the project with these services, as `up` does. Raises SwarmletError and CliError.
+    """Translates the services `keys` of the project into a stack, as `up` does.
 
-    What becomes of a folder depends on all that mount it. So the others count too, unless they have errors.
+    A folder's translation depends on all services that mount it, so the project's other services are included
+    unless they have errors. Raises SwarmletError and CliError.
     """
     swarm = read_swarm(client, project.name())
 

@@ -32,7 +32,10 @@ from swarmlet.rules.volumes import is_path
 def import_project(
     client: Client, application: Application, address: str, keys: Sequence[str], given: Mapping[str, Any]
 ) -> None:
-    """`keys` are the services that the user has named. Raises SwarmletError and CliError."""
+    """Copies a project's data from the Docker Compose server at `address` into the swarm.
+
+    `keys` are the services that the user has named. Raises SwarmletError and CliError.
+    """
     name = application.origin.name
     application.project.findings.check()
     require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)

@@ -138,13 +138,13 @@ def _copied_at(view: Tables, name: str) -> int:
 
 
 def _is_early_copy(view: Tables, name: str, other: pb.VolumeClaim) -> bool:
-    """Whether no task has used it since a user filled it, while tasks went on writing to the other."""
+    """Whether the volume `name` is an unused manual copy, made before the last use of the volume `other`."""
     was_used = any(claim.uses for claim in view.volume_claims.find("name", name))
     return not was_used and 0 < _copied_at(view, name) < other.unused_since.ToNanoseconds()
 
 
 def _was_succeeded(view: Tables, name: str, other: pb.VolumeClaim) -> bool:
-    """Whether a user has filled the other after the last use of this one, and tasks have used that."""
+    """Whether `other` is a manual copy that tasks have used, made after the last use of volume `name`."""
     ends = [claim.unused_since.ToNanoseconds() for claim in view.volume_claims.find("name", name)]
     return bool(other.uses) and _copied_at(view, other.spec.name) > max([*ends, _copied_at(view, name)])
 
