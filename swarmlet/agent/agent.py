@@ -26,7 +26,7 @@ from swarmlet.agent.request_handler import RequestHandler
 from swarmlet.agent.router.hooks import HookRelay
 from swarmlet.agent.router.traffic import RouteKey, RouteTraffic
 from swarmlet.agent.stats import UsageMeter, usages
-from swarmlet.agent.task_store import TableMemory, TaskStore
+from swarmlet.agent.task_store import EndpointTableStore, TaskStore
 from swarmlet.agent.usage_history import UsageHistory
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
@@ -72,7 +72,7 @@ class Agent:
         boot_id: str,
         address: str,
         journal: TaskStore,
-        tables: TableMemory | None = None,
+        tables: EndpointTableStore | None = None,
         on_session: Callable[[pb.SessionInfo], None] | None = None,
         tls_info: Callable[[], pb.TLSInfo] = pb.TLSInfo,
         standalone_containers: Callable[[], Awaitable[Sequence[pb.Guest]]] | None = None,
@@ -389,7 +389,7 @@ class Agent:
             if self._table_changed.is_set():
                 await self._remember(tables)
 
-    async def _remember(self, tables: TableMemory) -> None:
+    async def _remember(self, tables: EndpointTableStore) -> None:
         """Saves the newest endpoint table to disk."""
         self._table_changed.clear()
         table = self._reachability.table

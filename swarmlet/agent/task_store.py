@@ -85,7 +85,7 @@ class FileTaskStore:
         return self._directory / f"{task_id}{_SUFFIX}"
 
 
-class TableMemory(Protocol):
+class EndpointTableStore(Protocol):
     """Stores the last endpoint table. Both methods block."""
 
     def load(self) -> EndpointTable | None:

@@ -187,7 +187,7 @@ class TaskMachine:
     async def _live(self) -> None:
         """Starts the task and waits for its end. An error ends the task as FAILED or REJECTED."""
         try:
-            await self._advance_to_running()
+            await self._run_until_exit()
         except (TaskRejected, TaskFailed) as error:
             await self._fail(error)
         except Exception as error:
@@ -215,7 +215,7 @@ class TaskMachine:
             await self._keep_output()
             self._end(pb.TASK_STATE_FAILED, message, error)
 
-    async def _advance_to_running(self) -> None:
+    async def _run_until_exit(self) -> None:
         """Takes the task through all states up to RUNNING, and to COMPLETE if it exits cleanly."""
         self._enter(pb.TASK_STATE_ACCEPTED, "accepted")
         self._enter(pb.TASK_STATE_PREPARING, "preparing")

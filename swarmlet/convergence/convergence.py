@@ -39,8 +39,8 @@ from swarmlet.rules.slot_tasks import (
     age_order,
     grace_of,
     group_slots,
+    has_closed_ports,
     has_failed,
-    has_timed_out,
     slot_of,
 )
 from swarmlet.rules.task_errors import (
@@ -324,7 +324,7 @@ class Convergence:
 
         is_troubled = not is_steady and (bool(slot.trouble) or self._is_too_slow(task))
         history.record_trouble(now, is_troubled=is_troubled, is_failing=bool(failed) and not is_steady)
-        if slot.trouble and not is_rolling and any(map(has_timed_out, failed)):
+        if slot.trouble and not is_rolling and any(map(has_closed_ports, failed)):
             # The failed task's node has already waited for the port.
             history.troubled_since = history.best_since
         self._track_progress(slot, history, now, awaits_port=awaits_port)

@@ -88,40 +88,40 @@ def _stand_in_progress(task: pb.Task) -> object:
     return _may_have_run(task), is_ready(task), has_completed(task)
 
 
-def _plan_service(s: PlanContext, plan: ReconcilePlan) -> Iterator[Edit | None]:
-    for task in sorted(s.view.tasks.find("may_return", s.service.id), key=age_order):
-        match _judge(s, task, plan):
+def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[Edit | None]:
+    for task in sorted(context.view.tasks.find("may_return", context.service.id), key=age_order):
+        match _judge(context, task, plan):
             case _Verdict.REINSTATE:
-                yield _reinstate(s, task)
+                yield _reinstate(context, task)
             case _Verdict.GIVE_UP:
-                yield _give_up(s, task)
+                yield _abandon(context, task)
             case _Verdict.WAIT:
                 yield None
 
 
-def _judge(s: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
+def _judge(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
     """Decides about one task that may return.
 
     It is given up as soon as it is certain that it cannot return, even while its node is still down. It is
     reinstated only once its node is back and has reported on it. In between, it waits.
     """
-    node = s.node(task.node_id)
-    slot = s.view.tasks.find("slot", slot_key(task))
+    node = context.node(task.node_id)
+    slot = context.view.tasks.find("slot", slot_key(task))
     later = [other for other in slot if age_order(other) > age_order(task)]
     started = [other for other in later if _may_have_run(other)]
-    if node is None or _is_superseded(s, task, slot, started, plan):
+    if node is None or _is_superseded(context, task, slot, started, plan):
         return _Verdict.GIVE_UP
     if is_terminal(task.status.state):
         # The restart policy has to see a success, or a migration that ended during the gap would run again.
         has_succeeded = task.status.state == pb.TASK_STATE_COMPLETE and not started
-        is_current = not s.revision.is_outdated(task)
+        is_current = not context.revision.is_outdated(task)
         return _Verdict.REINSTATE if has_succeeded and is_current else _Verdict.GIVE_UP
-    if s.node_fit(task) is NodeFit.LOST:
+    if context.node_fit(task) is NodeFit.LOST:
         return _Verdict.WAIT
-    if not _is_wanted(s, task, slot, started):
+    if not _is_wanted(context, task, slot, started):
         return _Verdict.GIVE_UP
     # After a reboot the stored state still says Running. A stand-in must not make room for a dead task.
-    if not _is_reported_anew(task, node, s.now, plan):
+    if not _is_reported_anew(task, node, context.now, plan):
         return _Verdict.WAIT
     # A task that is still starting, or unhealthy, does not displace a stand-in that serves already.
     is_unfit = task.status.state < pb.TASK_STATE_RUNNING or bool(task.status.health_error)
@@ -152,60 +152,60 @@ def _may_have_run(task: pb.Task) -> bool:
 
 
 def _is_superseded(
-    s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task], plan: ReconcilePlan
+    context: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task], plan: ReconcilePlan
 ) -> bool:
     """Whether another task has taken the place for good, whenever the node comes back."""
     if task.HasField("job_iteration"):
         is_done = any(has_completed(other) and other.job_iteration == task.job_iteration for other in slot)
-        if is_done or task.job_iteration.index not in runs_of(s.service.job_status):
+        if is_done or task.job_iteration.index not in runs_of(context.service.job_status):
             return True
     # A stand-in with data may have acknowledged writes. Going back would hide them, and on a shared volume
     # the two tasks would write side by side.
-    if started and any(why_no_stand_in(s.view, each) for each in (task, *started)):
+    if started and any(why_no_stand_in(context.view, each) for each in (task, *started)):
         return True
     # Without data, a healthy stand-in keeps the place only after the window. A failing one never does.
-    if not any(is_ready(other) and s.is_healthy(other) for other in started):
+    if not any(is_ready(other) and context.is_viable(other) for other in started):
         return False
-    window_end = s.clock.time_of(task, task.node_lost_at) + RETURN_WINDOW
-    if is_over(window_end, RETURN_WINDOW, s.now):
+    window_end = context.clock.time_of(task, task.node_lost_at) + RETURN_WINDOW
+    if is_over(window_end, RETURN_WINDOW, context.now):
         return True
     plan.requeue_at(window_end)
     return False
 
 
-def _is_wanted(s: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task]) -> bool:
+def _is_wanted(context: PlanContext, task: pb.Task, slot: list[pb.Task], started: list[pb.Task]) -> bool:
     """Whether the task would still run where it is if its node had never been down."""
-    if s.node_fit(task) is not NodeFit.FITS or stopped_until(s.service, s.now) is not None:
+    if context.node_fit(task) is not NodeFit.FITS or stopped_until(context.service, context.now) is not None:
         return False
-    if not _has_room(s, task):
+    if not _has_room(context, task):
         return False
     # The volume may have been restored or claimed elsewhere, or be on its way there.
-    binding = Bindings(s.view).of(task)
+    binding = Bindings(context.view).of(task)
     if binding.problem or binding.node_id not in ("", task.node_id):
         return False
     if any(is_desired_up(other) and age_order(other) < age_order(task) for other in slot):
         # It was about to take over from a task that still serves.
         return False
-    if task.HasField("job_iteration") or not s.revision.is_outdated(task):
+    if task.HasField("job_iteration") or not context.revision.is_outdated(task):
         return True
-    if s.is_held_back:
+    if context.is_held_back:
         # The stable revision stays, but not with a secret that has been rotated since.
-        stable = s.service.gate.stable.spec.container_spec
+        stable = context.service.gate.stable.spec.container_spec
         if task.spec.container_spec.secrets != stable.secrets:
             return False
     # An update that is under way replaces it in order, so that it serves while the new image is pulled.
-    is_unfinished = s.is_updating or s.is_paused or s.is_held_back
+    is_unfinished = context.is_updating or context.is_paused or context.is_held_back
     return is_unfinished and all(other.spec == task.spec for other in started)
 
 
-def _has_room(s: PlanContext, task: pb.Task) -> bool:
+def _has_room(context: PlanContext, task: pb.Task) -> bool:
     """Whether the task fits beside those that its node is to run, under the service's present limit.
 
     Of several that may return, the older ones come first. Tasks that wait for another's place have none yet.
     """
-    node = s.node(task.node_id)
+    node = context.node(task.node_id)
     present = deepcopy(task)
-    present.spec.placement.max_replicas = s.service.spec.task_template.placement.max_replicas
+    present.spec.placement.max_replicas = context.service.spec.task_template.placement.max_replicas
 
     def stays(other: pb.Task) -> bool:
         if other.may_return:
@@ -213,12 +213,12 @@ def _has_room(s: PlanContext, task: pb.Task) -> bool:
         is_waiting = other.takes_place_of and other.desired_state == pb.TASK_STATE_READY
         return is_desired_up(other) and not is_waiting and slot_key(other) != slot_key(task)
 
-    others = filter(stays, s.view.tasks.find("node", task.node_id))
+    others = filter(stays, context.view.tasks.find("node", task.node_id))
     return node is not None and not why_unfit(node, [present], beside=others, filters=ROOM_FILTERS)
 
 
 @edit
-def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
+def _reinstate(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
     """Makes the task the desired one of its slot again. This is the one case where a desired state goes back.
 
     The stand-ins are removed, not kept as history: a slot's newest task says where its data is, and
@@ -226,16 +226,21 @@ def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
     """
     task = tx.get(pb.Task, planned.id)
     service = tx.get(pb.Service, planned.service_id)
-    if task is None or not task.may_return or service is None or s.clock.service(service) != s.service:
+    if (
+        task is None
+        or not task.may_return
+        or service is None
+        or context.clock.service(service) != context.service
+    ):
         return
-    if _judge(s, task, ReconcilePlan()) is not _Verdict.REINSTATE:
+    if _judge(context, task, ReconcilePlan()) is not _Verdict.REINSTATE:
         return
     # Writing the stand-ins also conflicts with an orchestrator that lets one start at this moment.
     for stored in tx.view.tasks.find("slot", slot_key(task)):
         other = tx.get(pb.Task, stored.id)
         is_later = other is not None and age_order(other) > age_order(task)
         if other is not None and is_later and other.desired_state < pb.TASK_STATE_REMOVE:
-            shut_down(tx, other, pb.TASK_STATE_REMOVE, s.now)
+            shut_down(tx, other, pb.TASK_STATE_REMOVE, context.now)
     with tx.edit(task) as changed:
         changed.desired_state = target_state(task)
         changed.may_return = False
@@ -244,7 +249,7 @@ def _reinstate(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
 
 
 @edit
-def _give_up(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
+def _abandon(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
     """Lets the task's agent learn that it is to stop."""
     task = tx.get(pb.Task, planned.id)
     if task is None or not task.may_return:
@@ -253,4 +258,6 @@ def _give_up(tx: Transaction, s: PlanContext, planned: pb.Task) -> None:
     with tx.edit(task) as changed:
         changed.may_return = False
         if node is not None and not is_terminal(task.status.state):
-            changed.status.err = describe_silence(node, time_of(task.node_lost_at), s.now) or task.status.err
+            changed.status.err = (
+                describe_silence(node, time_of(task.node_lost_at), context.now) or task.status.err
+            )

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
-from swarmlet.manager.orchestrator.slot import evict
+from swarmlet.manager.orchestrator.slot import force_replace
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.project_files import folder_names
@@ -120,7 +120,7 @@ def _evict(view: Tables, claim: pb.VolumeClaim, now: datetime, plan: ReconcilePl
     spec = claim.spec
     tasks = [] if spec.released else users_elsewhere(view, VolumeKey(spec.name, spec.replica), spec.node_id)
     if tasks:
-        plan.edits.extend(evict(view, task, now) for task in tasks)
+        plan.edits.extend(force_replace(view, task, now) for task in tasks)
         plan.requeue_at(now + EVICTION_POLL)
     else:
         plan.edits.append(_end_eviction(claim))

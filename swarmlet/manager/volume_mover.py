@@ -28,7 +28,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.control.agents import AgentCaller, InputPipe, TransientError
 from swarmlet.control.operations.volume_calls import call_node, complete_call
 from swarmlet.control.operations.volume_moves import check_still_fits
-from swarmlet.manager.orchestrator.slot import evict
+from swarmlet.manager.orchestrator.slot import force_replace
 from swarmlet.rules.volumes import VolumeKey, is_moving
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
@@ -174,7 +174,9 @@ class _Move:
                         # The source's data is not needed, and the orchestrator replaces its tasks.
                         return
                     raise FailedPrecondition(f"node {self._source_hostname} is down")
-                await self._store.batch(evict(view, t, self._now()) for t in users if is_desired_up(t))
+                await self._store.batch(
+                    force_replace(view, t, self._now()) for t in users if is_desired_up(t)
+                )
                 await watcher.changed()
 
     def _users_on_source(self) -> list[pb.Task]:

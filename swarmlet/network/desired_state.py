@@ -24,7 +24,7 @@ from swarmlet.network.overlay_spec import (
 from swarmlet.network.table import KEEPS_CONNECTIONS, EndpointTable, ServiceReader
 from swarmlet.network.traffic import AtAddress
 from swarmlet.network.virtual_services import Address, VirtualService
-from swarmlet.rules.port_targets import routed_ports, targets_in_task
+from swarmlet.rules.port_targets import mesh_ports, targets_in_task
 from swarmlet.rules.routes.spec import target_in_endpoint
 
 
@@ -278,7 +278,7 @@ def _targets(service: pb.ServiceEndpoints, task: pb.TaskEndpoint) -> frozenset[T
     of_routes = filter(None, (target_in_endpoint(route, task) for route in service.routes))
     return frozenset(TargetPort("tcp", port) for port in of_routes).union(
         TargetPort(word_of(pb.PortProtocol, port.protocol), target)
-        for port in routed_ports(service.ports)
+        for port in mesh_ports(service.ports)
         if (target := target_of(port)) is not None
     )
 

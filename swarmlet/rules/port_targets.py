@@ -18,7 +18,7 @@ _NOWHERE = "192.0.0.8"
 """The IPv4 dummy address (RFC 7600), which no host has."""
 
 
-def routed_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
+def mesh_ports(ports: Iterable[pb.PortConfig]) -> list[pb.PortConfig]:
     """Returns the ingress ports that have been assigned a published port number."""
     return [port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS and port.published_port]
 

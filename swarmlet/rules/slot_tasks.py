@@ -162,29 +162,27 @@ class SlotTasks:
         """Whether the slot has had a task of another revision."""
         return len(self.recent) < len(self.tasks)
 
-    def attempts(self, is_healthy: Predicate = is_desired) -> list[pb.Task]:
+    def attempts(self, is_viable: Predicate = is_desired) -> list[pb.Task]:
         """Returns the tasks that show whether the current revision works in this slot.
 
-        `is_healthy` says whether a task runs, or can run.
+        `is_viable` says whether a task runs, or can run.
         """
         # The task that serves may be older, if an update was reverted before the new task took over.
         tasks = [*self.recent, *self.current[:1]]
-        if any(is_healthy(old) and old.status.state >= pb.TASK_STATE_STARTING for old in self.outdated):
+        if any(is_viable(old) and old.status.state >= pb.TASK_STATE_STARTING for old in self.outdated):
             # A new task that lost its node before it took over has not changed the slot.
-            return [
-                task for task in tasks if ended_by_itself(task) or (is_desired(task) and is_healthy(task))
-            ]
+            return [task for task in tasks if ended_by_itself(task) or (is_desired(task) and is_viable(task))]
         return tasks
 
-    def progress(self, is_healthy: Predicate = is_desired) -> Progress:
+    def progress(self, is_viable: Predicate = is_desired) -> Progress:
         """Returns how far the update has come in this slot."""
         if self.current:
-            is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_healthy)))
+            is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_viable)))
             return Progress.CHANGING if is_changing else Progress.DONE
         if not self.outdated:
             return Progress.DONE if self.recent else Progress.IDLE
         old = self.outdated[0]
-        serves = is_running(old) and not awaits_ports(old) and is_healthy(old)
+        serves = is_running(old) and not awaits_ports(old) and is_viable(old)
         return Progress.OUTDATED if serves else Progress.IDLE
 
 
@@ -231,7 +229,7 @@ def has_failed(task: pb.Task) -> bool:
     return task.status.state in _OWN_ENDS and not is_done(task)
 
 
-def has_timed_out(task: pb.Task) -> bool:
+def has_closed_ports(task: pb.Task) -> bool:
     """Whether the task's node reports expected ports that the task has not opened."""
     return bool(task.status.closed_ports.ports)
 

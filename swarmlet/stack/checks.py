@@ -17,7 +17,7 @@ from swarmlet.compose.convert import Stack
 from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
 from swarmlet.control.resources.revisions import with_present_safeguards
-from swarmlet.control.resources.services import check_level, updated_spec
+from swarmlet.control.resources.services import check_supported, updated_spec
 from swarmlet.control.validation.acme_settings import check_acme_secret_change
 from swarmlet.control.validation.backups import check_secret_change
 from swarmlet.control.validation.import_guard import inherit_import_guard
@@ -216,7 +216,7 @@ def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service 
         check_settings(spec)
         resolve_networks(view, spec)
     check_allowed(view, spec)
-    check_level(view, spec)
+    check_supported(view, spec)
     if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:
         raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
 

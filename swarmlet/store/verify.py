@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from swarmlet.api import pb, taskstate
-from swarmlet.rules.port_targets import routed_ports
+from swarmlet.rules.port_targets import mesh_ports
 from swarmlet.store.tables import SlotKey, Table, Tables, slot_key
 
 DESIRED_IN_SLOT_MAX = 2
@@ -95,7 +95,7 @@ def ports_given_twice(services: Iterable[pb.Service]) -> Iterator[str]:
     """Leaves out host-mode ports: the scheduler keeps their tasks on different nodes."""
     holders: dict[tuple[int, int], pb.Service] = {}
     for service in services:
-        for port in routed_ports(service.endpoint.ports):
+        for port in mesh_ports(service.endpoint.ports):
             holder = holders.setdefault((port.protocol, port.published_port), service)
             if holder is not service:
                 yield (

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.control.base import cooperatively
-from swarmlet.rules.port_targets import routed_ports
+from swarmlet.rules.port_targets import mesh_ports
 from swarmlet.store.tables import Tables
 
 NAMED_MAX = 3
@@ -149,7 +149,7 @@ def read_published(view: Tables, service_id: str = "") -> Mapping[str, Published
     one = view.services.get(service_id)
     services = view.services if not service_id else [one] if one is not None else []
     return {
-        service.id: Published(service.spec.name, routed_ports(service.endpoint.ports))
+        service.id: Published(service.spec.name, mesh_ports(service.endpoint.ports))
         for service in services
         if service.endpoint.ports and any(map(taskstate.is_running, view.tasks.find("service", service.id)))
     }

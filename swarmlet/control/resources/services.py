@@ -131,7 +131,7 @@ class Services(ControlBase):
             )
             check_references(transaction.view, service.spec)
             check_allowed(transaction.view, service.spec)
-            check_level(transaction.view, service.spec)
+            check_supported(transaction.view, service.spec)
             restore_import_guard(transaction, service.spec)
             transaction.create(service)
 
@@ -180,7 +180,7 @@ class Services(ControlBase):
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
                 check_ports(view, changed.spec, service_id=current.id, moving_routes=request.moving_routes)
             check_references(view, changed.spec)
-            check_level(view, changed.spec)
+            check_supported(view, changed.spec)
             check_volumes_stay(view, current, changed.spec)
             store_changed(transaction, changed)
 
@@ -344,7 +344,7 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
         begin_run(job.job_status, now, beside=is_beside)
 
 
-def check_level(view: Tables, spec: pb.ServiceSpec) -> None:
+def check_supported(view: Tables, spec: pb.ServiceSpec) -> None:
     """Raises FailedPrecondition for settings that need a higher feature level, or can never work."""
     require_features(spec, view.feature_level)
     if any(

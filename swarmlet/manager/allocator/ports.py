@@ -13,7 +13,7 @@ from itertools import chain
 
 from swarmlet.api import pb
 from swarmlet.manager.allocator import AllocationError
-from swarmlet.rules.port_targets import routed_ports
+from swarmlet.rules.port_targets import mesh_ports
 
 DYNAMIC_PORTS = range(30000, 32768)
 
@@ -62,13 +62,13 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
 
 
 def _ingress_ports(ports: Iterable[pb.PortConfig]) -> Iterator[_Port]:
-    return ((p.protocol, p.published_port) for p in routed_ports(ports))
+    return ((p.protocol, p.published_port) for p in mesh_ports(ports))
 
 
 def _dynamic_ports(held: Iterable[pb.PortConfig]) -> dict[tuple[str, int, int], list[int]]:
     """Returns the numbers that a service can keep, by the port's name, protocol and target."""
     numbers: dict[tuple[str, int, int], list[int]] = defaultdict(list)
-    for port in routed_ports(held):
+    for port in mesh_ports(held):
         if port.published_port in DYNAMIC_PORTS:
             numbers[port.name, port.protocol, port.target_port].append(port.published_port)
     return numbers

@@ -192,7 +192,7 @@ class Dispatcher:
     def _read_everything(self) -> None:
         """Resynchronises all tables and sessions from the store, after the watch has overflowed."""
         self.router_secrets.invalidate()
-        self._send_terms()
+        self._send_session_settings()
         self._send_info()
         left = self._refresh_services(dict.fromkeys({*self._known_services(), *self.table.service_ids}))
         for node_id in {*self.addresses.node_ids, *(node.id for node in self.store.view.nodes)}:
@@ -236,7 +236,7 @@ class Dispatcher:
                     if change.differs(change_filters.measured_every):
                         self._send_info()
                 case pb.Cluster():
-                    self._send_terms()
+                    self._send_session_settings()
                     if change.differs(lambda cluster: cluster.spec.image_cleanup):
                         self._send_info()
                     if change.differs(lambda cluster: cluster.spec.publish_ipv6):
@@ -270,7 +270,7 @@ class Dispatcher:
     def _node_changed(self, node: pb.Node, change: ObjectChange) -> list[str]:
         """Notifies sessions of a node's change; returns the services whose endpoints may differ."""
         if change.old is None or change.new is None:
-            self._send_terms()
+            self._send_session_settings()
         self._end_if_gone(node.id)
         session = self.sessions.get(node.id)
         if session is not None and change.differs(change_filters.role_facts):
@@ -362,7 +362,7 @@ class Dispatcher:
             return b"", b""
         return rotation.trusted_roots_pem(cluster.root_ca), rotation.issuer_public_key(cluster.root_ca)
 
-    def _send_terms(self) -> None:
+    def _send_session_settings(self) -> None:
         """Notifies the agents if the heartbeat period, transport, trusted roots or issuer has changed."""
         period_seconds = self._period_seconds()
         self.transport = transport_switch.transport_for(len(self.store.view.nodes), self.transport)

@@ -66,9 +66,9 @@ class Source(SurroundingsSource, Protocol):
 class Registry(Protocol):
     """Implemented by `session_registry.Sessions`."""
 
-    def call(self, session: Session) -> None: ...
+    def schedule_send(self, session: Session) -> None: ...
 
-    def call_later(self, session: Session) -> None: ...
+    def schedule_broadcast(self, session: Session) -> None: ...
 
     def moved(self, session: Session, network_id: str, *, is_on: bool) -> None: ...
 
@@ -153,14 +153,14 @@ class Session:
         self._heartbeat_due = math.inf
         self._confirmations: list[int] = []
         self._requested: list[pb.ManagerMessage] = []
-        self._is_called = False
+        self._is_send_scheduled = False
 
     # ---- marking, by the dispatcher
 
     def tasks_changed(self, task_ids: Iterable[str]) -> None:
         """Schedules sending the changes of these tasks to the agent."""
         self._dirty_tasks.update(dict.fromkeys(task_ids))
-        self.call_with_deltas()
+        self.schedule_deltas()
 
     def table_changed(self, revision: int, service_ids: Iterable[str], *, is_urgent: bool) -> None:
         """Marks a change of the endpoint table; `revision` is the first that this session has not been sent.
@@ -171,14 +171,14 @@ class Session:
         self._dirty_services.update(dict.fromkeys(service_ids))
         self._deltas_since = revision if self._deltas_since is None else self._deltas_since
         if is_urgent:
-            self.call_with_deltas()
+            self.schedule_deltas()
         else:
-            self._registry.call_later(self)
+            self._registry.schedule_broadcast(self)
 
     def networks_changed(self, network_ids: Iterable[str]) -> None:
         """Schedules sending the changes of these networks to the agent."""
         self._dirty_networks.update(dict.fromkeys(network_ids))
-        self.call_with_deltas()
+        self.schedule_deltas()
 
     def router_secrets_changed(self) -> None:
         """Schedules sending changed certificates and passwords, if the node runs a router."""
@@ -188,33 +188,33 @@ class Session:
     def everything_changed(self) -> None:
         """Schedules sending the complete assignments."""
         self._complete_due = True
-        self.call()
+        self.schedule_send()
 
-    def call_with_deltas(self) -> None:
+    def schedule_deltas(self) -> None:
         """Schedules sending all changes that the agent does not know yet."""
         self._difference_due = True
-        self.call()
+        self.schedule_send()
 
     def info_changed(self) -> None:
         """Schedules sending a new SessionInfo."""
         self._info_due = True
-        self.call()
+        self.schedule_send()
 
     def begin(self) -> None:
         """Answers the hello, so that heartbeats begin, however long the tables take to compute."""
         self._sink.send(self._info())
-        self.call()
+        self.schedule_send()
 
-    def call(self) -> None:
+    def schedule_send(self) -> None:
         """Schedules sending the pending messages."""
-        if not self._is_called and not self.closed.is_set():
-            self._is_called = True
-            self._registry.call(self)
+        if not self._is_send_scheduled and not self.closed.is_set():
+            self._is_send_scheduled = True
+            self._registry.schedule_send(self)
 
     def acknowledge_heartbeat(self) -> None:
         if self._info_due or self._sink.is_full:
             self._ack_due = True
-            self.call()
+            self.schedule_send()
         else:
             self._sink.send(HEARTBEAT_ACK)
 
@@ -229,12 +229,12 @@ class Session:
         self._confirmations.append(sequence)
         if len(self._confirmations) > CONFIRMATIONS_MAX:
             self.close(Unavailable("the agent does not read its messages"))
-        self.call()
+        self.schedule_send()
 
     def send_request(self, message: pb.ManagerMessage) -> None:
         """Sends a request to the agent, such as for logs."""
         self._requested.append(message)
-        self.call()
+        self.schedule_send()
 
     def applied(self, version: int) -> None:
         """Records that the agent has applied `version`, and with it all earlier ones."""
@@ -276,7 +276,7 @@ class Session:
         """Sends pending messages, unless the agent has not read the earlier ones yet."""
         if self.closed.is_set() or self._sink.is_full or not self._source.leads:
             return
-        self._is_called = False
+        self._is_send_scheduled = False
         try:
             due = self._due()
         except Exception as error:
@@ -356,7 +356,7 @@ class Session:
     def _resume(self) -> None:
         """Schedules sending the deltas that were held back."""
         self._holding_back = None
-        self.call()
+        self.schedule_send()
 
     def _no_changes(self) -> list[_Parts]:
         """Returns no messages, and counts the unsent table revisions as needing no confirmation."""

@@ -32,8 +32,8 @@ class Sessions:
         self._store = store
         self._by_node: dict[str, Session] = {}
         self._on: defaultdict[str, dict[Session, None]] = defaultdict(dict)
-        self._called: dict[Session, None] = {}
-        self._called_later: dict[Session, None] = {}
+        self._pending_sends: dict[Session, None] = {}
+        self._pending_broadcasts: dict[Session, None] = {}
         self._later: asyncio.TimerHandle | None = None
         self._have_addresses_changed = False
         self._moved: dict[str, asyncio.Event] = {}
@@ -79,16 +79,16 @@ class Sessions:
         if not sessions:
             del self._on[network_id]
 
-    def call(self, session: Session) -> None:
+    def schedule_send(self, session: Session) -> None:
         """Schedules sending the session's messages in a moment, together with those of all others."""
-        if not self._called:
+        if not self._pending_sends:
             delay_seconds = max(FLUSH_SECONDS, len(self._by_node) * URGENT_SHARE_SECONDS)
-            asyncio.get_running_loop().call_later(delay_seconds, self._flush_called)
-        self._called[session] = None
+            asyncio.get_running_loop().call_later(delay_seconds, self._flush_sends)
+        self._pending_sends[session] = None
 
-    def call_later(self, session: Session) -> None:
+    def schedule_broadcast(self, session: Session) -> None:
         """Schedules changes that no task waits for, with a delay that grows with the number of agents."""
-        self._called_later[session] = None
+        self._pending_broadcasts[session] = None
         self._schedule_flush()
 
     def addresses_changed(self) -> None:
@@ -99,21 +99,21 @@ class Sessions:
     def _schedule_flush(self) -> None:
         if self._later is None:
             delay_seconds = max(FLUSH_SECONDS, len(self._by_node) * SHARE_SECONDS)
-            self._later = asyncio.get_running_loop().call_later(delay_seconds, self._call_all)
+            self._later = asyncio.get_running_loop().call_later(delay_seconds, self._flush_broadcasts)
 
-    def _call_all(self) -> None:
+    def _flush_broadcasts(self) -> None:
         """Schedules the deltas of the deferred sessions; of all sessions if node addresses changed."""
         self._later = None
-        called = list(self if self._have_addresses_changed else self._called_later)
+        pending = list(self if self._have_addresses_changed else self._pending_broadcasts)
         self._have_addresses_changed = False
-        self._called_later.clear()
-        for session in called:
-            session.call_with_deltas()
+        self._pending_broadcasts.clear()
+        for session in pending:
+            session.schedule_deltas()
 
-    def _flush_called(self) -> None:
+    def _flush_sends(self) -> None:
         """Makes each scheduled session send its pending messages, in time slices."""
-        called, self._called = self._called, {}
-        for session in called:
+        pending, self._pending_sends = self._pending_sends, {}
+        for session in pending:
             self._store.time_slicer.soon(session.send_pending)
 
     # ---- for other parts of the manager

@@ -36,7 +36,7 @@ class Autoscaler:
     def __init__(self, usage: UsageCache) -> None:
         self._usage = usage
         # How many replicas each service needed at what time, since this manager leads.
-        self._right: dict[str, list[tuple[datetime, int]]] = {}
+        self._recommendations: dict[str, list[tuple[datetime, int]]] = {}
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
         value = change.current
@@ -49,7 +49,7 @@ class Autoscaler:
         """Plans to scale one service by its CPU use, or to store why the service cannot grow."""
         service = view.services.get(str(key))
         if service is None or not _is_autoscaled(service):
-            self._right.pop(str(key), None)
+            self._recommendations.pop(str(key), None)
             return ReconcilePlan()
         replicas = service.spec.mode.replicated.replicas
         bounds = service.spec.mode.replicated.autoscale
@@ -85,9 +85,9 @@ class Autoscaler:
         window = timedelta(microseconds=bounds.window_ns // 1_000) or WINDOW
         needed = replicas_for(replicas, bounds.cpu_percent / 100, shares)
         # A new leader has no earlier samples, so it assumes that the current replicas were needed.
-        earlier_samples = self._right.get(service.id, [(now, replicas)])
+        earlier_samples = self._recommendations.get(service.id, [(now, replicas)])
         samples = [*(sample for sample in earlier_samples if now - window < sample[0]), (now, needed)]
-        self._right[service.id] = samples
+        self._recommendations[service.id] = samples
         return needed if needed >= replicas else min(replicas, max(count for _, count in samples))
 
     def _shares(self, view: Tables, service: pb.Service, now: datetime) -> list[float]:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_running, is_terminal, ready_since
-from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.budget import budget_group
@@ -178,7 +178,7 @@ class Budget:
 
     def _why_missing(self, name: str, tasks: Sequence[pb.Task], monitor_ns: int) -> Missing | None:
         """Returns why a slot's replica is missing; None if a task has been ready for the monitor time."""
-        monitor = nanoseconds(monitor_ns)
+        monitor = timedelta_from_ns(monitor_ns)
         running = [task for task in tasks if is_running(task) and self._is_confirmed(task)]
         ready = list(filter(is_ready, running))
         starts = (self._clock.time_of(task, ready_since(task)) for task in ready)

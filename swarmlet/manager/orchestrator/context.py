@@ -87,7 +87,7 @@ class PlanContext:
         # Else the node meets what the service requires now; the task's own constraints no longer matter.
         return node_fit_for(task.node_id, self._endpoint, self.node)
 
-    def is_healthy(self, task: pb.Task) -> bool:
+    def is_viable(self, task: pb.Task) -> bool:
         """Whether the task runs, or can be expected to."""
         return not is_terminal(task.status.state) and self.node_fit(task) is NodeFit.FITS
 
@@ -101,7 +101,7 @@ class PlanContext:
 
     def is_up(self, task: pb.Task) -> bool:
         """Whether the task is starting or running, on a node where the task can stay."""
-        return task.status.state >= pb.TASK_STATE_STARTING and self.is_healthy(task)
+        return task.status.state >= pb.TASK_STATE_STARTING and self.is_viable(task)
 
     def is_good(self, task: pb.Task) -> bool:
         """Whether the task runs the release of the service's last good revision."""
@@ -138,7 +138,9 @@ class PlanContext:
     def monitor(self) -> timedelta:
         """For how long after its start a task's failure counts as a failure of the update."""
         config = self.update_config
-        return restart.nanoseconds(config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS)
+        return restart.timedelta_from_ns(
+            config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS
+        )
 
     @property
     def counts_all_crashes(self) -> bool:
@@ -147,7 +149,9 @@ class PlanContext:
         Clients store the default whenever any other update setting is given, so a stored monitor time does
         not show that the user chose it.
         """
-        return self.monitor == restart.nanoseconds(UPDATE_MONITOR_NS) and not is_rolling_back(self.service)
+        return self.monitor == restart.timedelta_from_ns(UPDATE_MONITOR_NS) and not is_rolling_back(
+            self.service
+        )
 
     @property
     def overlap_min(self) -> timedelta:
@@ -163,7 +167,7 @@ class PlanContext:
     @cached_property
     def _good_revision_runs(self) -> bool:
         running = filter(is_running, self.view.tasks.find("service", self.service.id))
-        return any(self.is_healthy(task) and self.is_good(task) for task in running)
+        return any(self.is_viable(task) and self.is_good(task) for task in running)
 
     @cached_property
     def _good_revision(self) -> Revision:
@@ -171,7 +175,7 @@ class PlanContext:
 
     @property
     def canary_wait(self) -> timedelta:
-        return restart.nanoseconds(self.service.spec.canary.wait_ns)
+        return restart.timedelta_from_ns(self.service.spec.canary.wait_ns)
 
     @cached_property
     def data(self) -> frozenset[str]:
@@ -208,7 +212,7 @@ def _rank(
     """Returns a sort key by which the task that is most worth keeping in its slot is highest."""
     is_running = task.status.state == pb.TASK_STATE_RUNNING and not awaits_ports(task)
     return (
-        context.is_healthy(task),
+        context.is_viable(task),
         is_running,
         is_running and is_over(time_of(ready_since(task)) + SETTLE, SETTLE, context.now),
         task.desired_state != pb.TASK_STATE_READY,

@@ -52,7 +52,7 @@ def has_stayed_up(context: PlanContext, task: pb.Task, duration: timedelta, plan
         return False
     if ended_by_itself(task):
         return ended_at(task) - since > duration
-    if not (is_ready(task) and context.is_healthy(task)):
+    if not (is_ready(task) and context.is_viable(task)):
         return False
     if not is_over(since + duration, duration, context.now):
         plan.requeue_at(since + duration)

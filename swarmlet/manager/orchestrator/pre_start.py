@@ -16,7 +16,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.gate import after_pre_start
-from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot_updates import NO_NODE_MAX
 from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import fail_update
@@ -86,7 +86,9 @@ def _watch(context: PlanContext, task: pb.Task | None, plan: ReconcilePlan) -> N
             plan.edits.append(_fail(context, status.err, has_no_node=True))
     elif status.state >= pb.TASK_STATE_ASSIGNED and _is_down_past_grace(context, task.node_id, plan):
         plan.edits.append(_fail(context, f"it {_unknown(context, task)}"))
-    elif is_to_run(task.desired_state) and _has_passed(context, time_of(since), nanoseconds(limit_ns), plan):
+    elif is_to_run(task.desired_state) and _has_passed(
+        context, time_of(since), timedelta_from_ns(limit_ns), plan
+    ):
         # The step is failed only after its task has stopped, when the agent reports the task's output.
         plan.edits.append(stop(task.id, context.now))
 

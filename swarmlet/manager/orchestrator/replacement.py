@@ -36,7 +36,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
     for task in slot.current:
         moving = next((other for other in slot.current if task.moves_from == other.id), None)
         if moving is not None:
-            is_moved = context.is_healthy(task) and not context.is_updating
+            is_moved = context.is_viable(task) and not context.is_updating
             if not is_moved:
                 return moving, None
             return task, (moving if context.is_up(moving) else None)
@@ -61,7 +61,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
 
 def _has_taken_over(context: PlanContext, task: pb.Task) -> bool:
     """Whether a new task has finished starting and is healthy, or has completed for good."""
-    serves = not is_starting(task) and not is_unhealthy(task) and context.is_healthy(task)
+    serves = not is_starting(task) and not is_unhealthy(task) and context.is_viable(task)
     return serves or restart.is_finally_complete(task)
 
 
@@ -77,7 +77,7 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
         # An old task that has to stop first leaves a drained node at once. If both tasks have to leave their
         # nodes, the new task alone serves until its own successor runs.
         return False
-    if not context.is_healthy(new) or is_unhealthy(new):
+    if not context.is_viable(new) or is_unhealthy(new):
         return not is_leaving or _may_leave_later(context, new, plan)
     if not is_starting(new):
         overlap = (
@@ -155,6 +155,6 @@ def can_overlap_successor(context: PlanContext, leaving: pb.Task, slot: SlotTask
     is_evacuated = node is not None and is_drained(node, leaving.endpoint.spec)
     if context.stops_first(leaving, Act.MOVE if is_evacuated else Act.UPDATE):
         return False
-    if any(task is not leaving and context.is_healthy(task) for task in slot.outdated):
+    if any(task is not leaving and context.is_viable(task) for task in slot.outdated):
         return False
     return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)

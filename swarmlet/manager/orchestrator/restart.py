@@ -25,8 +25,8 @@ def delay_before(restarts: int, policy: pb.RestartPolicy) -> timedelta:
     delay_ns = policy.delay_ns if policy.HasField("delay_ns") else RESTART_DELAY_NS
     if restarts > 1 and policy.max_delay_ns > delay_ns:
         grown = max(delay_ns, GROWING_DELAY_NS_MIN) << min(restarts - 1, 63)
-        return nanoseconds(min(grown, policy.max_delay_ns))
-    return nanoseconds(delay_ns)
+        return timedelta_from_ns(min(grown, policy.max_delay_ns))
+    return timedelta_from_ns(delay_ns)
 
 
 def restarts_after(ended: pb.Task) -> int:
@@ -35,7 +35,7 @@ def restarts_after(ended: pb.Task) -> int:
     The count is 1 again after a task that ran for the maximum restart delay. It is 0 without such a
     maximum, or if the task did not end by itself.
     """
-    max_delay = nanoseconds(ended.spec.restart_policy.max_delay_ns)
+    max_delay = timedelta_from_ns(ended.spec.restart_policy.max_delay_ns)
     if not max_delay or not ended_by_itself(ended):
         return 0
     has_lasted = (
@@ -44,8 +44,7 @@ def restarts_after(ended: pb.Task) -> int:
     return 1 if has_lasted else ended.restarts + 1
 
 
-def nanoseconds(count: int) -> timedelta:
-    """Converts a number of nanoseconds to a timedelta."""
+def timedelta_from_ns(count: int) -> timedelta:
     return timedelta(microseconds=count / 1000)
 
 

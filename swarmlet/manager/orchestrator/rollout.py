@@ -20,7 +20,7 @@ from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unh
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.replacement import can_overlap_successor
-from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace, retire
 from swarmlet.manager.orchestrator.slot_updates import (
@@ -147,7 +147,7 @@ def _tasks_on_paused_nodes(context: PlanContext, slots: list[SlotUpdate]) -> lis
         return []
     taking_part = {slot.task.node_id for slot in slots}
     tasks = sorted(context.view.tasks.find("service", context.service.id), key=age_order)
-    running = (task for task in tasks if is_running(task) and context.is_healthy(task))
+    running = (task for task in tasks if is_running(task) and context.is_viable(task))
     return list({task.node_id: task for task in running if task.node_id not in taking_part}.values())
 
 
@@ -191,7 +191,7 @@ def _is_in_progress(slot: SlotUpdate) -> bool:
 def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> None:
     """Gives further slots their new tasks, as far as the parallelism, the delay and the budget allow."""
     config = context.update_config
-    delay = nanoseconds(config.delay_ns)
+    delay = timedelta_from_ns(config.delay_ns)
     busy = 0
     waiting = [slot for slot in slots if slot.progress is Progress.OUTDATED]
     # Tasks of a superseded release, and unready ones, are replaced before those that are known to work.

@@ -12,7 +12,7 @@ from itertools import islice
 from swarmlet.api import pb
 from swarmlet.api.taskstate import awaits_ports, is_unhealthy, ready_since
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
-from swarmlet.manager.orchestrator.restart import is_finally_complete, nanoseconds
+from swarmlet.manager.orchestrator.restart import is_finally_complete, timedelta_from_ns
 from swarmlet.manager.orchestrator.slot import numbered_model, replace
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import send_event
@@ -31,7 +31,7 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
         plan.edits.append(send_event(context, updates.SecretsRotated(context.service.gate.rotated_secrets)))
         return None
     waiting, busy = [], 0
-    pause = max(nanoseconds(context.update_config.delay_ns), SETTLE)
+    pause = max(timedelta_from_ns(context.update_config.delay_ns), SETTLE)
     for slot in slots:
         if (failed := _failure(context, slot)) is not None:
             if context.update_config.failure_action != pb.FAILURE_ACTION_CONTINUE:

@@ -230,7 +230,7 @@ def _superfluous(
     order: list[tuple[bool, bool, int, int, SlotTasks]] = []
     for slot in sorted(slots, key=lambda slot: slot.number):
         running = [
-            task for task in (*slot.current, *slot.outdated) if is_ready(task) and context.is_healthy(task)
+            task for task in (*slot.current, *slot.outdated) if is_ready(task) and context.is_viable(task)
         ]
         position_on_node = 0
         if running:
@@ -296,7 +296,7 @@ def _slot_of_node(
         plan.edits.extend(
             stop(task.id, context.now)
             for task in tasks
-            if is_desired_up(task) and not context.is_healthy(task)
+            if is_desired_up(task) and not context.is_viable(task)
         )
         return None
     slot = sort_slot(context, tasks) if tasks else None

@@ -60,7 +60,7 @@ def plan_slot(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> Non
             old = task
     if old is not None and _has_to_make_room(context, new, old):
         plan.edits.append(retire(context, new))
-    elif not context.is_healthy(new):
+    elif not context.is_viable(new):
         _follow(context, new, old, slot, plan)
     elif new.desired_state == pb.TASK_STATE_READY:
         _start_when_due(context, new, old, slot, plan)
@@ -136,7 +136,7 @@ def waits_until(context: PlanContext, task: pb.Task, predecessor: pb.Task) -> da
     is_scaled_away = (
         predecessor.desired_state == pb.TASK_STATE_REMOVE and predecessor.service_id == task.service_id
     )
-    longest = STOP_WAIT_MAX if is_scaled_away else restart.nanoseconds(grace_ns) + STOP_WAIT_MAX
+    longest = STOP_WAIT_MAX if is_scaled_away else restart.timedelta_from_ns(grace_ns) + STOP_WAIT_MAX
     until = max(time_of(task.created_at), time_of(predecessor.updated_at)) + longest
     if not is_over(until, longest, context.now):
         return until
@@ -329,7 +329,7 @@ def replace(
     tx.create(task)
 
 
-def evict(view: Tables, task: pb.Task, now: datetime) -> Edit:
+def force_replace(view: Tables, task: pb.Task, now: datetime) -> Edit:
     """Returns an edit that replaces the task, whatever its restart policy and its budget.
 
     This takes a task off a copy of its data at a user's request. A one-off task, or the task of a

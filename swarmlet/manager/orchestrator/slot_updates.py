@@ -61,7 +61,7 @@ class SlotUpdate:
 
 def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
     """Returns the slot's progress in the update, with when a new task was ready and which has failed."""
-    recent, serving = slot.recent, slot.attempts(context.is_healthy)
+    recent, serving = slot.recent, slot.attempts(context.is_viable)
     reached_earlier = [
         at
         for task in serving
@@ -83,11 +83,11 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
             # The slot had no node before the update either, so it does not block the update.
             return SlotUpdate(slot, Progress.DONE, new, has_no_capacity=True)
         is_tried_again = slot.is_replaced and bool(reached_earlier) and not reached_in_update
-        progress = Progress.DONE if reached else slot.progress(context.is_healthy)
+        progress = Progress.DONE if reached else slot.progress(context.is_viable)
         if is_tried_again and any(map(context.is_up, slot.outdated)):
             # The earlier attempts have left the old task in place, so the slot is still to be changed.
             progress = Progress.CHANGING
-        runs = is_ready(new) and context.is_healthy(new)
+        runs = is_ready(new) and context.is_viable(new)
         replaced = next((task for task in slot.outdated if runs and context.is_up(task)), None)
         reached_at = min(reached, default=None)
         return SlotUpdate(
@@ -100,7 +100,7 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
         # The slot ran out of restarts before the update was resumed. A retry here costs no good replica.
         return SlotUpdate(slot, Progress.IDLE, slot.newest)
     return SlotUpdate(
-        slot, slot.progress(context.is_healthy), slot.outdated[0] if slot.outdated else slot.newest
+        slot, slot.progress(context.is_viable), slot.outdated[0] if slot.outdated else slot.newest
     )
 
 

@@ -18,7 +18,7 @@ from swarmlet.api.taskcause import set_cause, storable
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.api.wire import WAITS_FOR_RESTORE
 from swarmlet.manager.measured_memory import MeasuredMemory
-from swarmlet.manager.orchestrator.restart import nanoseconds
+from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
@@ -290,7 +290,7 @@ def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None,
         return False
     placement = placement_of(context.view, task)
     wait_ns = placement.sticky_wait_ns if placement.HasField("sticky_wait_ns") else STICKY_WAIT_NS
-    if not context.waits(task, nanoseconds(wait_ns)):
+    if not context.waits(task, timedelta_from_ns(wait_ns)):
         return False
     waiting = (
         f"waits for {context.view.hostname(sticky_id)}, which has its volume {', '.join(volume_names(task))} "

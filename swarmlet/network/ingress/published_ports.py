@@ -43,7 +43,7 @@ from swarmlet.network.proxy.port_probes import (
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
 from swarmlet.network.traffic import Traffic
-from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, routed_ports
+from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, mesh_ports
 
 NO_PLACE = "the node has no address on the ingress network yet"
 _REMEDY = "stop that, or publish another port, or only on an address that it does not use (host_ip)"
@@ -160,7 +160,7 @@ class PublishedPorts:
             {
                 str(PublishedPort(port.protocol, port.published_port)): service.service_name
                 for service in in_kernel(table)
-                for port in routed_ports(service.ports)
+                for port in mesh_ports(service.ports)
             }
         )
 
@@ -271,7 +271,7 @@ def return_addresses(table: EndpointTable) -> list[IPv4Address] | None:
 
 
 def _ports_of(services: Iterable[pb.ServiceEndpoints]) -> list[pb.PortConfig]:
-    return [port for service in services for port in routed_ports(service.ports)]
+    return [port for service in services for port in mesh_ports(service.ports)]
 
 
 def _is_on(endpoint: pb.TaskEndpoint, network_id: str, table: EndpointTable) -> bool:

@@ -40,7 +40,7 @@ from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.table import KEEPS_CONNECTIONS
 from swarmlet.network.traffic import Traffic, TrafficCount
 from swarmlet.network.virtual_services import BalancerFailed
-from swarmlet.rules.port_targets import is_ipv6_only, routed_ports, with_targets
+from swarmlet.rules.port_targets import is_ipv6_only, mesh_ports, with_targets
 
 _HEADERS_BYTES = 40
 """IPv4's and TCP's, in front of every segment."""
@@ -76,7 +76,7 @@ def ingress_ports(
             for endpoint, target_of in with_targets(service)
             if (address := address_on(endpoint, network_id)) is not None
         ]
-        for port in routed_ports(service.ports):
+        for port in mesh_ports(service.ports):
             if is_ipv6_only(port) and not with_ipv6_only:
                 continue
             serving: dict[int, list[tuple[IPv4Address, int]]] = defaultdict(list)

@@ -17,7 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.pb import PortProtocol
 from swarmlet.network.table import KEEPS_CONNECTIONS
-from swarmlet.rules.port_targets import routed_ports, with_targets
+from swarmlet.rules.port_targets import mesh_ports, with_targets
 
 ANYWHERE = "0.0.0.0"
 PENALTY_SECONDS = 3.0
@@ -65,7 +65,7 @@ def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
         for endpoint, target_of in with_targets(service)
     ]
     routes = {}
-    for published in routed_ports(service.ports):
+    for published in mesh_ports(service.ports):
         backends: dict[int, list[Backend]] = defaultdict(list)
         for endpoint, target_of, addresses in tasks:
             address = addresses.get((published.protocol, target_of(published) or 0))

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE
 from swarmlet.network.proxy.udp import datagram_socket
-from swarmlet.rules.port_targets import routed_ports
+from swarmlet.rules.port_targets import mesh_ports
 
 PORTS_MAX = 500
 """In one report."""
@@ -33,7 +33,7 @@ async def probe_ports(
     services: Iterable[pb.ServiceEndpoints], service_id: str, send_request: ProbeFunction
 ) -> pb.NetworkReport:
     """A report of these services' ports; with `service_id`, only of that service's."""
-    ports = ((service.service_id, port) for service in services for port in routed_ports(service.ports))
+    ports = ((service.service_id, port) for service in services for port in mesh_ports(service.ports))
     return await _probe(ports, service_id, send_request)
 
 

@@ -12,7 +12,7 @@ from swarmlet.manager.dispatcher.assignments import standalone_containers
 from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.rules.departure import is_silent
-from swarmlet.rules.port_targets import hide_ipv6_addresses, routed_ports, targets_in_task
+from swarmlet.rules.port_targets import hide_ipv6_addresses, mesh_ports, targets_in_task
 from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.routes.spec import target_ports
@@ -76,7 +76,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
 
 def ingress_ports(service: pb.Service) -> Sequence[pb.PortConfig]:
     """The ports that every node listens on, once they have a number."""
-    return routed_ports(service.endpoint.ports or service.spec.endpoint_spec.ports)
+    return mesh_ports(service.endpoint.ports or service.spec.endpoint_spec.ports)
 
 
 def _own_ports(task: pb.Task, published: Iterable[pb.PortConfig]) -> Sequence[pb.PortConfig]:

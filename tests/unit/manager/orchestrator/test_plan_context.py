@@ -86,7 +86,7 @@ def test_a_task_is_judged_by_its_state_and_its_node(node_id, healthy, up, servin
     context = context_of(WEB)
     tasks = {state: a_task(WEB, 1, state, node_id=node_id) for state in (READY, STARTING, RUNNING, FAILED)}
 
-    assert [state for state, task in tasks.items() if context.is_healthy(task)] == healthy
+    assert [state for state, task in tasks.items() if context.is_viable(task)] == healthy
     assert [state for state, task in tasks.items() if context.is_up(task)] == up
     assert [s for s, task in tasks.items() if context.serves_while_leaving(task)] == serving_while_leaving
 
