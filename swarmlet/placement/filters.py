@@ -136,7 +136,7 @@ def _version(task: pb.Task) -> Check | None:
 
 
 def _folders(task: pb.Task) -> Check | None:
-    """Checks that the node can keep what the task writes to a project's folders."""
+    """Returns a check that a node can store writable project folders; None if the task mounts none."""
 
     def check(account: NodeInfo) -> Collection[str]:
         is_able = account.node.description.volumes.keeps_folders
@@ -233,7 +233,7 @@ def _platform(task: pb.Task) -> Check | None:
 
 
 def _pushed_image(task: pb.Task) -> Check | None:
-    """Checks that the node has an engine, and a version that gets pushed images."""
+    """Returns a check that a node can store images pushed to the swarm; None if the task uses none."""
 
     def check(account: NodeInfo) -> Collection[str]:
         return () if stores_images(account.node) else ["no Docker Engine, or an older Swarmlet"]
@@ -242,7 +242,10 @@ def _pushed_image(task: pb.Task) -> Check | None:
 
 
 def _current_volumes(task: pb.Task) -> Check | None:
-    """Checks that the node has no superseded copy of one of the task's volumes."""
+    """Returns a check that a node has no outdated copy of a local volume of the task.
+
+    Returns None if the task mounts no local volume.
+    """
     names = {mount.source for mount in local_mounts(task.spec)}
 
     def check(account: NodeInfo) -> Collection[str]:

@@ -52,11 +52,12 @@ class ResourcePool:
         return chosen
 
     def _free_names(self, kind: str) -> list[str]:
+        """Returns the names of the node's generic resources of this kind that no task has reserved."""
         return [name for name in self._names.get(kind, ()) if not self._names_used[kind, name]]
 
 
 def wanted_by(task: pb.Task) -> Mapping[str, int]:
-    """How much of each kind the task reserves."""
+    """Returns how many generic resources, such as GPUs, the task's spec reserves, by kind."""
     desired: defaultdict[str, int] = defaultdict(int)
     for resource in task.spec.resources.reservations.generic_resources:
         if resource.HasField("named"):

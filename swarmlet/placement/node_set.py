@@ -120,7 +120,10 @@ class NodeInfo:
             self._adjust_reserved(usage, -1)
 
     def reserve(self, task: pb.Task, *, takes_place_of: str = "") -> Reservation:
-        """Reserves the task's resources and host ports on this node, until `release`."""
+        """Reserves the task's resources and host ports on this node, until `release`.
+
+        `takes_place_of` is the id of a task that stops first. With it, the node's task count does not grow.
+        """
         usage = Usage.of(task, self.generic.choose(wanted_by(task)))
         self._adjust_reserved(usage, 1)
         if not takes_place_of:
@@ -128,6 +131,7 @@ class NodeInfo:
         return Reservation(self, task, usage, takes_place_of)
 
     def release(self, reservation: Reservation) -> None:
+        """Undoes `reserve`: frees the reservation's resources and host ports on this node."""
         self._adjust_reserved(reservation.usage, -1)
         if not reservation.takes_place_of:
             service_id = reservation.task.service_id
@@ -166,7 +170,7 @@ class NodeInfo:
         return (used[""] + used[address] if address else used.total()) > 0
 
     def has_rejected(self, service_id: str) -> bool:
-        """Whether the node has lacked something for a task of the service: see `rules.rejections`."""
+        """Whether the node has rejected a task of the service for lack of something, such as a folder."""
         return service_id in self._rejected_services.values()
 
     def has_oom_killed(self, service_id: str, now: datetime) -> bool:

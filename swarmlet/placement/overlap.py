@@ -41,7 +41,8 @@ def why_no_overlap(
 ) -> str:
     """Says why a task of `spec` must not start while `old` may run; empty if it may.
 
-    `order` is the order of the update or rollback in progress. It defaults to the spec's update order.
+    `act` is why `old` is replaced: an update, a move, or the loss of its node. `order` is the order of the
+    update or rollback in progress. It defaults to the spec's update order.
     """
     if act is Act.NODE_LOSS:
         has_volumes = volumes_of(old) and not _is_disposable(spec)
@@ -190,4 +191,5 @@ def _volumes_everywhere(task: pb.Task) -> frozenset[str]:
 
 
 def _devices(task: pb.Task) -> frozenset[str]:
+    """Returns the host paths of the devices that the task's container is given."""
     return frozenset(device.path_on_host for device in task.spec.container_spec.privileges.devices)

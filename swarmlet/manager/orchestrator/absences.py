@@ -54,6 +54,10 @@ class Absences:
         self._counts: dict[str, _Count] = {}
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the service's id if a stack's task starts or stops being running and healthy.
+
+        For a changed service of a stack, returns its id and ("needs", id), which queues its dependencies.
+        """
         match change.current:
             case pb.Task() as task if STACK_LABEL in task.service_labels:
                 return [task.service_id] if change.differs(is_running_healthy) else []
@@ -62,10 +66,15 @@ class Absences:
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns for each service of a stack its id, and ("needs", id), which queues its dependencies."""
         return [key for service in view.services for key in _keys_of(service)]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
-        """Plans to store a service's absence; for a "needs" key, queues the service's dependencies."""
+        """Plans to store how long the service with the id `key` has had no healthy task, if others need it.
+
+        A ("needs", id) key instead queues that service's dependencies. If the service has none stored, it
+        also plans to restore them from the revision history.
+        """
         plan = ReconcilePlan()
         match key:
             case ("needs", str(service_id)) if (service := view.services.get(service_id)) is not None:
@@ -83,7 +92,10 @@ class Absences:
         return plan
 
     def _count(self, view: Tables, service: pb.Service, now: datetime) -> pb.ServiceAbsence:
-        """Adds the time since the last poll to the service's absence, and returns the value to store."""
+        """Updates and returns the count of seconds for which a needed service has had no healthy task.
+
+        The count is reset once the service has been back for STEADY_SECONDS. The caller stores the result.
+        """
         dependencies, stored = service.dependencies, service.absence
         is_needed = view.services.count("needs", (dependencies.stack, dependencies.key)) and not runs_once(
             service
@@ -107,7 +119,7 @@ class Absences:
 
 
 def _keys_of(service: pb.Service) -> list[Key]:
-    """Returns the controller's keys for a service of a stack; none for other services."""
+    """Returns the service's id and ("needs", id), which queues its dependencies; empty outside a stack."""
     is_of_stack = STACK_LABEL in service.spec.labels or service.HasField("dependencies")
     return [service.id, ("needs", service.id)] if is_of_stack else []
 
@@ -141,6 +153,7 @@ def _store_dependencies(tx: Transaction, service_id: str, dependencies: pb.Depen
 
 @edit
 def _store_absence(tx: Transaction, service_id: str, absence: pb.ServiceAbsence) -> None:
+    """Stores in the service how long it has had no healthy task. An absence of 0 seconds clears the field."""
     if (service := tx.get(pb.Service, service_id)) is not None:
         with tx.edit(service) as changed:
             changed.ClearField("absence")

@@ -39,10 +39,12 @@ class Autoscaler:
         self._recommendations: dict[str, list[tuple[datetime, int]]] = {}
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the changed object's id if the object is a service with autoscaling; else nothing."""
         value = change.current
         return [value.id] if isinstance(value, pb.Service) and _is_autoscaled(value) else []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the ids of all services with autoscaling."""
         return [service.id for service in view.services.find("autoscaled", True)]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
@@ -76,9 +78,10 @@ class Autoscaler:
         return plan
 
     def _wanted(self, service: pb.Service, shares: Sequence[float], now: datetime) -> int:
-        """Returns the desired number of replicas.
+        """Returns the desired number of replicas for `shares`, the tasks' relative CPU use.
 
-        It rises at once to what is needed, but falls only to what was enough for the whole window.
+        Each call records the number needed. The result rises to that number at once, but falls only to the
+        highest number recorded within the stabilization window.
         """
         replicas = service.spec.mode.replicated.replicas
         bounds = service.spec.mode.replicated.autoscale

@@ -137,7 +137,7 @@ class Budget:
         )
 
     def _why_unsure(self, task: pb.Task) -> pb.BudgetWait | None:
-        """Returns a wait while the loss of another replica's node may be undetected; else None.
+        """Returns why the task must keep running while another node's loss may be undetected; else None.
 
         A node may have failed just before the update or drain began. The stop is delayed until such a node
         would have been marked Down.
@@ -195,7 +195,10 @@ class Budget:
         return Missing(f"{name} is back", is_stalled, needs_room=needs_room)
 
     def _is_confirmed(self, task: pb.Task) -> bool:
-        """Whether the task's stored state can be believed. After a reboot, it still says Running."""
+        """Whether the task's node is Ready, and has had the time to report its tasks' states.
+
+        Until then the stored state may be stale: after a reboot, it still says Running.
+        """
         node = self._view.nodes.get(task.node_id)
         if node is None or node.status.state != pb.NODE_STATE_READY:
             return False
@@ -261,6 +264,7 @@ def _has_failed(tasks: Sequence[pb.Task]) -> bool:
 
 @edit
 def _set_wait(tx: Transaction, service_id: str, wait: pb.BudgetWait | None) -> None:
+    """Stores in the service why its disruption budget delays a stop. None clears the stored reason."""
     if (service := tx.get(pb.Service, service_id)) is not None:
         with tx.edit(service) as changed:
             changed.ClearField("budget_wait")

@@ -88,11 +88,11 @@ class PlanContext:
         return node_fit_for(task.node_id, self._endpoint, self.node)
 
     def is_viable(self, task: pb.Task) -> bool:
-        """Whether the task runs, or can be expected to."""
+        """Whether the task has not ended, and has neither lost its node nor has to leave it."""
         return not is_terminal(task.status.state) and self.node_fit(task) is NodeFit.FITS
 
     def serves_while_leaving(self, task: pb.Task) -> bool:
-        """Whether the task runs, past its wait for ports, on a node that the task has to leave."""
+        """Whether the task is running and has been ready, on a node that the task has to leave."""
         return (
             task.status.state == pb.TASK_STATE_RUNNING
             and not awaits_ports(task)
@@ -155,26 +155,32 @@ class PlanContext:
 
     @property
     def overlap_min(self) -> timedelta:
-        """How long a new task runs beside its predecessor, unless a first batch has proven the release."""
+        """The least time that a new task runs beside the old one; 0 once the update's first batch passed."""
         has_passed = self.is_updating and self.service.update_status.first_batch == pb.FIRST_BATCH_PASSED
         return timedelta(0) if has_passed else SETTLE
 
     @cached_property
     def fallback(self) -> pb.Task | None:
-        """The model for added replicas while the current revision is held back or paused; else None."""
+        """The template task, of an earlier revision, for replicas added while an update is held or paused.
+
+        None means that added replicas get the current revision.
+        """
         return fallback_model(self.view, self.service)
 
     @cached_property
     def _good_revision_runs(self) -> bool:
+        """Whether a task of the last good revision is running, on a node where the task can stay."""
         running = filter(is_running, self.view.tasks.find("service", self.service.id))
         return any(self.is_viable(task) and self.is_good(task) for task in running)
 
     @cached_property
     def _good_revision(self) -> Revision:
+        """The service's last good spec, as a `Revision` to compare tasks with."""
         return Revision(pb.Service(spec=last_good_spec(self.service)), self.view.nodes.get)
 
     @property
     def canary_wait(self) -> timedelta:
+        """How long an update is held at its canaries; 0 means until a user promotes it."""
         return restart.timedelta_from_ns(self.service.spec.canary.wait_ns)
 
     @cached_property
@@ -184,6 +190,7 @@ class PlanContext:
 
     @cached_property
     def missing_services(self) -> list[pb.Service]:
+        """The services that this service depends on and that lack a running, healthy task."""
         return missing_services(self.view, self.service, self._has_reported)
 
     @cached_property

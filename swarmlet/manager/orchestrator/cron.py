@@ -89,6 +89,7 @@ def _reason_to_skip(context: PlanContext, schedule: pb.Schedule, due: datetime, 
 
 @edit
 def _set_next_run(tx: Transaction, context: PlanContext, at: datetime) -> None:
+    """Stores `at` as the time of the job's next run, unless the service has changed since it was planned."""
     service = unchanged_service(tx, context.service)
     if service is not None:
         with tx.edit(service) as changed:

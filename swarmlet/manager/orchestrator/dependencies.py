@@ -31,7 +31,10 @@ def assume_reported(_node_id: str) -> bool:
 
 
 def missing_services(view: Tables, service: pb.Service, has_reported: HasReported) -> list[pb.Service]:
-    """Returns the dependencies that do not serve. Tasks wait for those that are not `is_overdue`."""
+    """Returns the service's dependencies that lack a running, healthy task, except circular ones.
+
+    Tasks wait for such a dependency until it has been missing for too long: see `is_overdue`.
+    """
     missing = (other for other in servers_needed_by(view, service) if is_missing(view, other, has_reported))
     # Deployments of parts of a stack can leave a cycle, whose services would all wait.
     return [
@@ -85,6 +88,7 @@ def is_overdue(view: Tables, service: pb.Service) -> bool:
 
 
 def _fit(view: Tables, task: pb.Task) -> NodeFit:
+    """Returns whether the task can stay on its node, has to leave it, or has lost it. Ignores constraints."""
     return node_fit_for(task.node_id, task.endpoint.spec, view.nodes.get)
 
 

@@ -55,7 +55,11 @@ def replicas_due(context: PlanContext) -> int:
 
 @edit
 def review(tx: Transaction, service_id: str, now: datetime) -> None:
-    """Brings the gate up to date with the spec."""
+    """Updates the service's stored rollout stage after its spec has changed or its update was resumed.
+
+    A new revision is held back for its `pre_start` steps or canaries, and its update is started. A spec that
+    has neither is released to all replicas.
+    """
     service = tx.get(pb.Service, service_id)
     if service is None or not is_due(service):
         return
@@ -74,7 +78,11 @@ def review(tx: Transaction, service_id: str, now: datetime) -> None:
 
 
 def _begin(view: Tables, current: pb.Service, digest: bytes, now: datetime) -> pb.Service:
-    """Returns the service with its gate closed for a new revision, unless that revision is a rollback."""
+    """Returns a copy of the service at the first rollout stage of the new revision, whose hash is `digest`.
+
+    The stages are `pre_start`, canaries, and release to all replicas. A return to the revision from before
+    the rollout is released at once.
+    """
     service = deepcopy(current)
     gate = service.gate
     # In a first deployment, no earlier revision has passed the gate, so a rollback must not skip the gate.
@@ -125,7 +133,7 @@ def _stable_of(view: Tables, service: pb.Service) -> pb.Task | None:
 
 
 def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Service:
-    """Returns the service at its next stage, once its steps have all succeeded or if it has none."""
+    """Returns a copy of the service at the rollout stage after `pre_start`: canaries, or else released."""
     if not service.gate.HasField("stable"):
         service = after_event(view, service, updates.FirstDeploymentPassed(), now)
     elif service.spec.canary.tasks and Revision(service, view.nodes.get).is_outdated(service.gate.stable):
@@ -142,7 +150,10 @@ def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Serv
 def hold_at_canaries(
     tx: Transaction, context: PlanContext, canaries: int, slots: int, since: datetime
 ) -> None:
-    """Marks the update as held at its canaries, with a status message that says how to continue."""
+    """Marks the update as held at its canaries, with a status message that says how to continue.
+
+    `canaries` of `slots` tasks have the new revision. `since` is stored as the start of the hold.
+    """
     if (service := unchanged_service(tx, context.service)) is None:
         return
     held = after_event(
@@ -155,6 +166,10 @@ def hold_at_canaries(
 
 
 def canary_hold_message(context: PlanContext, canaries: int, slots: int, since: datetime) -> str:
+    """Returns the status message of an update that is held with `canaries` of `slots` tasks updated.
+
+    It says how to promote or roll back, and when a timed hold that began at `since` ends.
+    """
     name, wait = context.service.spec.name, context.canary_wait
     ending = f". It goes on by itself at {since + wait:%Y-%m-%d %H:%M:%S} UTC" if wait else ""
     return (

@@ -126,7 +126,10 @@ def _plan_slot(
 def _fill_slots(
     context: PlanContext, run: _Run, runs: list[_Run], stopping: set[SlotKey], plan: ReconcilePlan
 ) -> Generator[None, None, bool]:
-    """Fills the run's open slots, up to the concurrency limit. Returns whether the run is unfinished."""
+    """Plans tasks for open slots, up to the concurrency limit. Returns whether the run is unfinished.
+
+    `runs` are the job's concurrent runs. Slots in `stopping` still have a stopping task, and get no task yet.
+    """
     slots: Iterable[SlotKey]
     if context.is_global:
         slots, concurrent_runs = _fit_nodes(context), [run]

@@ -26,6 +26,7 @@ class KnownPorts:
     name = "known-ports"
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the id of a changed service, or of one whose task's observed ports or readiness changed."""
         match change.current:
             case pb.Task() as task if change.differs(_task_inputs):
                 return [task.service_id]
@@ -34,9 +35,14 @@ class KnownPorts:
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the ids of all services."""
         return [service.id for service in view.services]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to store the ports on which the last good revision of the service with the id `key` listens.
+
+        If these are up to date, plans to update the ports on which its tasks must listen to be ready.
+        """
         service = view.services.get(str(key))
         return ReconcilePlan(gradual=() if service is None else _plan_service(view, service))
 
@@ -49,7 +55,11 @@ def _task_inputs(task: pb.Task) -> object:
 
 
 def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
-    """Yields edits that update the service's known ports, or else its tasks' expected ports."""
+    """Yields an edit that stores the ports of the service's last good revision, if they have changed.
+
+    Otherwise yields edits that update the ports on which its tasks must listen to be ready. Yields None where
+    planning may pause.
+    """
     revision = Revision(service, view.nodes.get)
     current: list[pb.Task] = []
     outdated: list[pb.Task] = []
@@ -97,7 +107,7 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
 
 
 def _with_calls(known: pb.KnownPorts, old_tasks: Sequence[pb.Task]) -> pb.KnownPorts:
-    """Returns a copy of `known`, adding the old tasks' ports that first got connections during an update."""
+    """Returns a copy of `known`, adding to `called` its listening ports where old tasks got connections."""
     called = set(known.called).union(*(task.status.observed_ports.called for task in old_tasks))
     updated = deepcopy(known)
     updated.called[:] = sorted(called.intersection(known.listening))
@@ -106,6 +116,7 @@ def _with_calls(known: pb.KnownPorts, old_tasks: Sequence[pb.Task]) -> pb.KnownP
 
 @edit
 def _store_known(tx: Transaction, planned: pb.Service, known: pb.KnownPorts) -> None:
+    """Stores `known` as the ports of the service's last good revision, unless the spec has changed since."""
     service = tx.get(pb.Service, planned.id)
     if service is not None and service.spec_version == planned.spec_version:
         with tx.edit(service) as changed:
@@ -114,6 +125,7 @@ def _store_known(tx: Transaction, planned: pb.Service, known: pb.KnownPorts) -> 
 
 @edit
 def _store_expected(tx: Transaction, task_id: str, expected: pb.ExpectedPorts) -> None:
+    """Stores the ports on which the task must listen to be ready, if the task is still desired."""
     task = tx.get(pb.Task, task_id)
     if task is not None and is_desired(task):
         with tx.edit(task) as changed:

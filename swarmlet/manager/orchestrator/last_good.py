@@ -18,9 +18,10 @@ from swarmlet.store.tables import REFERENCES, Tables
 
 
 def fallback_model(view: Tables, service: pb.Service) -> pb.Task | None:
-    """Returns the model for added replicas while the service's current revision must not spread; else None.
+    """Returns a template task of an earlier revision for added replicas; None if they get the current one.
 
-    That is the stable revision behind a gate, and the last good revision while an update is paused.
+    While a rollout is at its `pre_start` steps or canaries, that is the revision from before the rollout.
+    While an update is paused, it is the last good revision, if that can still run.
     """
     if is_held_back(service):
         return service.gate.stable

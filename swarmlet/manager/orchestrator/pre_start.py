@@ -55,6 +55,7 @@ def plan_pre_start(context: PlanContext, plan: ReconcilePlan) -> None:
 
 
 def _step_tasks(view: Tables, service_id: str) -> list[pb.Task]:
+    """Returns the one-off tasks of the service's `pre_start` steps, including the ended ones."""
     return [task for task in view.tasks.find("one_off", service_id) if task.one_off == pb.ONE_OFF_PRE_START]
 
 
@@ -122,6 +123,7 @@ def _unknown(context: PlanContext, task: pb.Task) -> str:
 
 
 def _step_name(service: pb.Service) -> str:
+    """Names the current step for messages: "pre_start step 2 of 3", or "pre_start" if it is the only one."""
     count = len(service.spec.pre_start.steps)
     return f"pre_start step {service.gate.step + 1} of {count}" if count > 1 else "pre_start"
 
@@ -199,7 +201,10 @@ def _fail(
     has_no_node: bool = False,
     is_rejected: bool = False,
 ) -> None:
-    """Pauses or rolls back the update for a failed step, even if the failure action is "continue"."""
+    """Pauses or rolls back the update for a failed step, even if the failure action is "continue".
+
+    The failure records the step's `output`, and whether its task found no node or was rejected by its node.
+    """
     if (service := unchanged_service(tx, context.service)) is None:
         return
     message = f"{service.spec.name}: {_step_name(service)} failed: {reason.strip().rstrip('.')}"

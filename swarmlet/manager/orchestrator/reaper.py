@@ -47,6 +47,10 @@ class Reaper:
         self._down_since: dict[str, datetime] = {}
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Yields the keys under which the change may have left tasks to delete or to orphan.
+
+        A key is a slot's key, ("node", id), ("service", id), or ("service", "") for all services.
+        """
         old, new = change.old, change.new
         match change.current:
             case pb.Task() as task if new is not None:
@@ -66,6 +70,7 @@ class Reaper:
                 yield ("service", "")
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Yields the key of every slot, and ("node", id) for each down or removed node that has tasks."""
         yield from view.tasks.index_keys("slot")
         yield from (
             ("node", node_id)
@@ -115,6 +120,7 @@ def _is_stopped(service: object) -> bool:
 
 
 def _update_ended(old: object, new: pb.Service) -> bool:
+    """Whether the service had an update in progress in its version `old`, and has none in `new`."""
     return (
         isinstance(old, pb.Service)
         and old.update_status.state in UPDATING
@@ -190,6 +196,7 @@ def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
 
 
 def _history_limit(view: Tables) -> int:
+    """Returns the cluster's task history limit per slot, or HISTORY_DEFAULT if none is set."""
     cluster = view.cluster()
     orchestration = cluster.spec.orchestration if cluster else pb.OrchestrationConfig()
     has_limit = orchestration.HasField("task_history_retention_limit")

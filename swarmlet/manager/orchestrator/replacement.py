@@ -66,9 +66,10 @@ def _has_taken_over(context: PlanContext, task: pb.Task) -> bool:
 
 
 def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: ReconcilePlan) -> bool:
-    """Whether the old task keeps running for now, while the new task replaces it.
+    """Whether the old task keeps running for now, while the new task replaces it. May requeue the plan.
 
-    May requeue the plan. Stopping the old task for a prepared one uses up one of `takeovers_left`.
+    If the old task is to stop so that a prepared task can start, this decrements `context.takeovers_left`,
+    the number of such stops that the update's parallelism still allows.
     """
     if restart.is_finally_complete(new):
         return False
@@ -111,7 +112,11 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
 
 
 def _may_leave_later(context: PlanContext, new: pb.Task, plan: ReconcilePlan) -> bool:
-    """Whether a task that must leave its node may still wait for its successor `new`. Requeues."""
+    """Whether a task that must leave its node may keep running while its successor `new` starts.
+
+    False if no node was found for `new`, or LEAVE_WAIT_MAX after `new` was created. Requeues the plan for
+    that deadline.
+    """
     until = time_of(new.created_at) + LEAVE_WAIT_MAX
     plan.requeue_at(until)
     # A drained node is emptied even if no other node can run its tasks.
@@ -125,7 +130,7 @@ def _is_prepared(context: PlanContext, task: pb.Task) -> bool:
 
 
 def count_takeovers(context: PlanContext, slots: Iterable[SlotTasks]) -> None:
-    """Sets how many more slots may now be without a running task because of an update.
+    """Sets `context.takeovers_left`: how many more old tasks may now stop before their successors run.
 
     The rollout already limits how many slots it begins at a time. But if the new image was missing, many
     slots may be waiting for it, and all their tasks become prepared at once when the image appears.

@@ -82,7 +82,11 @@ def plan_rollout(
 
 
 def _plan_at_rest(context: PlanContext, slots: Sequence[SlotTasks], plan: ReconcilePlan) -> None:
-    """Starts an update if tasks are outdated, or else verifies a revision that no update has verified."""
+    """Plans to start an update if tasks are outdated, for a service with no update in progress.
+
+    Otherwise plans to mark an unverified revision as good, once one of its tasks has stayed up for the
+    monitor time or has completed.
+    """
     # Nearly always, comparing revisions is enough to see that there is nothing to do.
     suspects = (slot for slot in slots if slot.outdated or not slot.current)
     if any(classify_slot(context, slot).progress in (Progress.OUTDATED, Progress.IDLE) for slot in suspects):
@@ -167,7 +171,10 @@ def _candidates(context: PlanContext, outdated: list[SlotUpdate]) -> list[SlotUp
 
 
 def _hold_at_canaries(context: PlanContext, canaries: int, slots: int, plan: ReconcilePlan) -> None:
-    """Plans to hold the update at its canaries, or to promote it once the canary wait is over."""
+    """Plans to hold the update at its canaries, or to promote it once the canary wait is over.
+
+    `canaries` and `slots` are the numbers of updated slots and of all slots, for the status message.
+    """
     status, since = context.service.update_status, time_of(context.service.gate.held_at)
     # After a clock was set back the wait begins again: it must not end early.
     if status.state != pb.UPDATE_STATE_HELD or since > context.now + CLOCK_SLACK:

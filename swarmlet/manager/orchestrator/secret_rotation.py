@@ -58,6 +58,7 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
 
 
 def _has_old_secret(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task uses one of the secrets that the service's current secret rotation replaces."""
     return any(
         secret.secret_id in context.service.gate.rotated_secrets
         for secret in task.spec.container_spec.secrets

@@ -55,6 +55,11 @@ class ServiceController:
     has_reported: HasReported = assume_reported
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Yields what to plan after a change: the id of a changed service, or of a changed task's service.
+
+        Also yields ("node", id) if a node's change affects placement, and ("volume", volume) for each volume
+        that a task has stopped using.
+        """
         old, value = change.old, change.current
         if isinstance(value, pb.Task):
             if self.is_own(value) and value.service_id and change.differs(_slot_inputs):
@@ -68,10 +73,15 @@ class ServiceController:
             yield ("node", value.id)
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the ids of all services in the modes that this controller handles."""
         return [service.id for service in view.services if mode_of(service) in self.modes]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
-        """Plans a service or a node's slots; for a volume, queues the services with waiting tasks."""
+        """Plans to create, replace and stop the tasks of the service whose id is `key`.
+
+        A ("node", id) key plans the slots on that node. A ("volume", volume) key only queues the services
+        whose tasks use that volume and wait to start.
+        """
 
         def context_of(service: pb.Service) -> PlanContext:
             return PlanContext(view, service, now, self.has_reported)
@@ -92,7 +102,10 @@ class ServiceController:
         return plan
 
     def _plan_all_slots(self, context: PlanContext, plan: ReconcilePlan) -> None:
-        """Plans a whole service: its gate if a review is due, else its `pre_start` steps and slots."""
+        """Plans a service's `pre_start` steps and the tasks of all its slots.
+
+        If the spec is new or the update was resumed, plans only to update the rollout stage (`gate.review`).
+        """
         if gate.is_due(context.service):
             plan.edits.append(gate.review(context.service.id, context.now))
             return
@@ -121,7 +134,7 @@ def _slot_inputs(task: pb.Task) -> object:
 
 
 def _progress(task: pb.Task) -> int:
-    """Returns the task's state, reduced to what planners distinguish.
+    """Returns a number that changes only when the task's state changes in a way that matters to planners.
 
     Before STARTING, the state matters only for a task with the desired state READY: planners check whether
     that task is assigned, and whether it is prepared.

@@ -67,7 +67,11 @@ def plan_slot(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> Non
 
 
 def _has_to_make_room(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
-    """Whether the new task, which waits for the old task to stop, frees its node for a missing replica."""
+    """Whether `new` has to be shut down, because a missing replica may need the resources that it reserves.
+
+    This applies while `new` waits on another node for `old` to stop, and the disruption budget forbids
+    preparing a successor.
+    """
     waits_on_other_node = new.takes_place_of == old.id and new.node_id != old.node_id
     return waits_on_other_node and context.stops_first(old) and not context.budget.allows_preparing(old)
 
@@ -380,7 +384,11 @@ def fill(
 
 
 def numbered_model(model: pb.Task, service: pb.Service, earlier: Sequence[pb.Task]) -> pb.Task:
-    """Returns the model of an earlier revision, numbered so that its task sorts last: see `age_order`."""
+    """Returns a copy of the template task `model` with the highest spec version among it and `earlier`.
+
+    A task made from the copy thus sorts after the slot's `earlier` tasks: see `age_order`. The version is
+    capped below the service's current one.
+    """
     numbered = deepcopy(model)
     newest = max(task.spec_version.index for task in (model, *earlier))
     numbered.spec_version.index = min(newest, service.spec_version.index - 1)

@@ -60,7 +60,10 @@ def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
 
 
 def node_fit_for(node_id: str, endpoint: pb.EndpointSpec, node_of: NodeLookup) -> NodeFit:
-    """Whether a task with this endpoint can stay on the node, apart from its constraints."""
+    """Returns LOST if the node is down or removed, LEAVING if it is drained for this endpoint, else FITS.
+
+    Placement constraints are not checked. An empty `node_id` gives FITS.
+    """
     if not node_id:
         return NodeFit.FITS
     node = node_of(node_id)
@@ -98,6 +101,7 @@ def mode_of(service: pb.Service) -> str:
 
 
 def time_of(stamp: Timestamp) -> datetime:
+    """Converts a protobuf timestamp to a timezone-aware datetime in UTC."""
     return stamp.ToDatetime(tzinfo=UTC)
 
 
@@ -172,7 +176,10 @@ def next_sequence(view: Tables, task: pb.Task) -> int:
 
 
 def _complete_image(task: pb.Task, service: pb.Service) -> None:
-    """Sets the task's registry credentials to the service's current ones, and sets its `rollback_image`."""
+    """Sets the task's registry credentials to those that the service now has for the task's image.
+
+    Also sets `task.rollback_image` to the previous spec's image, or to empty if the task has that image.
+    """
     container = task.spec.container_spec
     present, previous = (spec.task_template.container_spec for spec in (service.spec, service.previous_spec))
     # Credentials that were copied from an earlier task may have expired.
@@ -195,7 +202,7 @@ def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task
 
 
 def target_state(task: pb.Task) -> pb.TaskState.ValueType:
-    """The desired state of a task that is to run."""
+    """Returns the desired state that starts the task: COMPLETE for a job's task, else RUNNING."""
     return pb.TASK_STATE_COMPLETE if task.HasField("job_iteration") else pb.TASK_STATE_RUNNING
 
 
@@ -251,7 +258,7 @@ def slot_is_free(tx: Transaction, service_id: str, slot: int, node_id: str) -> b
 
 
 def unchanged_service(tx: Transaction, planned: pb.Service) -> pb.Service | None:
-    """The service, unless its spec, gate or status has changed since it was planned."""
+    """Returns the stored service; None if it is gone, or its spec, gate or status differs from `planned`."""
     current = tx.get(pb.Service, planned.id)
     if current is None or current.spec != planned.spec or current.job_status != planned.job_status:
         return None

@@ -37,13 +37,19 @@ class UnhealthyTasks:
     name = "unhealthy-tasks"
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the id of the changed task's service, if the task is unhealthy and awaits eviction."""
         task = change.current
         return [task.service_id] if isinstance(task, pb.Task) and _awaits_eviction(task) else []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the ids of the services that have a task with a failed health check."""
         return list(view.tasks.index_keys("unhealthy"))
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to evict unhealthy tasks of the service with the id `key`, usually one at a time.
+
+        Requeues the plan as long as a task awaits eviction.
+        """
         plan = ReconcilePlan()
         service = view.services.get(str(key))
         if service is not None and any(map(_awaits_eviction, view.tasks.find("unhealthy", service.id))):

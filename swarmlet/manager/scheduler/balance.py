@@ -116,7 +116,7 @@ class Balance:
         return None
 
     def why_stay(self, replicas: Replicas) -> str:
-        """Says why a task of the service is not moved although that would help; empty if it would not."""
+        """Returns a message on why a useful move of a service's task is not made; empty if no move helps."""
         move = next(self._spreading(replicas, replicas.tasks), None)
         if move is not None:
             reason = self._why_all_stay(replicas) or self._why_not_there(move)
@@ -156,17 +156,28 @@ class Balance:
                 yield best
 
     def _evening(self, replicas: Replicas, task: pb.Task) -> Iterator[Move]:
-        """Yields the task's moves that even out the nodes, whatever they do to the service's spread."""
+        """Yields the task's possible moves to ready nodes with at least DIFFERENCE_MIN fewer tasks.
+
+        The effect on the service's spread is not checked.
+        """
         for target in self._ready:
             if self._loads[_node_of(task)] - self._loads[target.id] < DIFFERENCE_MIN:
                 return
             yield Move(replicas, task, target)
 
     def _keeps_spread(self, move: Move, counts: Counter[_Place]) -> bool:
+        """Whether the move leaves the service spread no worse, by every placement preference and by node.
+
+        `counts` has the number of the service's tasks on each node and in each group of nodes.
+        """
         return min(self._gain(move, counts)) >= 0
 
     def _gain(self, move: Move, counts: Counter[_Place]) -> tuple[int, ...]:
-        """Returns how much better the service is spread after the move, for each preference and the nodes."""
+        """Returns how much better the service is spread after the move, for each preference and the nodes.
+
+        Each number is the source's task count in `counts`, minus the target's, minus 1. It is 0 for a move
+        within one group of nodes. A positive number means a better spread.
+        """
         sources = _places(move.replicas, self._accounts[_node_of(move.task)])
         pairs = zip(sources, _places(move.replicas, move.target), strict=True)
         return tuple(0 if old == new else counts[old] - counts[new] - 1 for old, new in pairs)
@@ -177,6 +188,7 @@ class Balance:
         return Counter(place for account in accounts for place in _places(replicas, account))
 
     def _account_of(self, task: pb.Task) -> NodeInfo | None:
+        """Returns the `NodeInfo` of the task's node, or else of its move's target; None if unknown."""
         return self._accounts.get(_node_of(task))
 
     def _why_not_there(self, move: Move) -> str:
@@ -235,7 +247,10 @@ def _node_of(task: pb.Task) -> str:
 
 
 def _places(replicas: Replicas, account: NodeInfo) -> list[_Place]:
-    """Returns the places that the node belongs to, from the widest to the node itself."""
+    """Returns the node's group at each level of the spread preferences, and last the node itself.
+
+    With one preference by zone, that is `[(zone,), (zone, node_id)]`.
+    """
     facts = [*(node_fact(account.node, label) or "" for label in replicas.labels), account.id]
     return [tuple(facts[: depth + 1]) for depth in range(len(facts))]
 

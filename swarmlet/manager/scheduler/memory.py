@@ -61,7 +61,10 @@ class MemoryRoom:
         return not is_exempt and self._expected_bytes(task) > 0
 
     def fits(self, task: pb.Task, account: NodeInfo) -> bool:
-        """False only if the task clearly does not fit beside the node's tasks."""
+        """Whether the node's free memory is at least CLEARLY_SHARE of the task's expected use.
+
+        Also true if the node is unmeasured, or if the memory filter does not apply to the task.
+        """
         if not self.is_judged(task):
             return True
         return self._available_bytes(account) >= CLEARLY_SHARE * self._expected_bytes(task)
@@ -74,6 +77,11 @@ class MemoryRoom:
         return partial(self._rank, task.service_id, self._expected_bytes(task), stopping)
 
     def _rank(self, service_id: str, size: int, stopping: Mapping[str, int], account: NodeInfo) -> MemoryRank:
+        """Returns the node's sort key by free memory and recent OOM kills of the service; lower is better.
+
+        `size` is the new task's expected memory use in bytes. `stopping` counts, by node, the service's tasks
+        that stop before the new task starts.
+        """
         has_oom_killed = account.has_oom_killed(service_id, self._now)
         node = self._measured.of_node(self._view, account.id)
         if node is None:

@@ -56,7 +56,7 @@ def has_to_stop_first(view: Tables, task: pb.Task, node_id: str) -> str:
 
 
 def previous_node(view: Tables, task: pb.Task) -> str:
-    """The node with the task's unclaimed data, where the slot's last task ran; empty if it may go anywhere.
+    """Returns the id of the node where the task's slot has left local data; empty if any node will do.
 
     Only a task with sticky volumes waits for that node.
     """
@@ -74,7 +74,11 @@ def previous_node(view: Tables, task: pb.Task) -> str:
 
 
 def _written_on(view: Tables, task: pb.Task) -> str:
-    """The node where the slot's last task had the same data, or else the only one with its volumes."""
+    """Returns the id of the node where the task's slot last ran with the same volumes or paths.
+
+    Failing that, returns the only node that has the task's volumes. Returns an empty string if there is no
+    such node, or if the task need not follow its data.
+    """
     places = {storage.place for storage in storages(task.spec)}
     if not places or ignores_claims(placement_of(view, task)) or task.HasField("job_iteration"):
         return ""

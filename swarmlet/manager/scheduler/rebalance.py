@@ -52,6 +52,11 @@ class Rebalancer:
         self._node_set = NodeSet()
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the controller's only key if the change may call for a rebalancing pass; else nothing.
+
+        Such changes are to the cluster, to a service with a rebalance request, to a task that a move created,
+        or to a node that begins to accept tasks.
+        """
         match change.current:
             case pb.Service() as service:
                 return [KEY] if service.HasField("rebalance_asked") else []
@@ -65,6 +70,7 @@ class Rebalancer:
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the controller's only key, which stands for one rebalancing pass."""
         return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
@@ -92,10 +98,14 @@ class _Pass:
         self._arriving = [task for task in arriving if self._age_of(task) <= MOVE_TIME_MAX]
 
     def _age_of(self, task: pb.Task) -> timedelta:
+        """Returns the time since the task was created, corrected for clock steps."""
         return self._now - self._clock.time_of(task, task.created_at)
 
     def run(self, services: Sequence[pb.Service]) -> Iterator[Edit | None]:
-        """Begins the next move, or ends the requests once there is none."""
+        """Yields the edits that start at most one task's move, and None where planning may pause.
+
+        Once no move is useful or in progress, the edits end the users' rebalance requests.
+        """
         last_request = max(time_of(service.rebalance_asked) for service in services)
         if not is_over(last_request + REQUESTS_GAP_MAX, REQUESTS_GAP_MAX, self._now):
             self._plan.requeue_at(last_request + REQUESTS_GAP_MAX)
@@ -121,7 +131,7 @@ class _Pass:
             yield _end(replicas.service, pb.RebalanceResult(reason=balance.why_stay(replicas)))
 
     def _book_arriving(self) -> None:
-        """Counts the successors that the scheduler has not placed yet on the nodes that they are to get."""
+        """Reserves resources on each move's target node, if the move's new task is not assigned yet."""
         for task in filter(None, (self._view.tasks.get(arriving.id) for arriving in self._arriving)):
             if not task.node_id and (account := self._node_set.accounts.get(task.moves_to)):
                 self._node_set.booked.append(account.reserve(task))
@@ -129,7 +139,11 @@ class _Pass:
     def _next_move(
         self, balance: Balance, services: Sequence[Replicas]
     ) -> Generator[None, None, Move | None]:
-        """Returns a move that is due if there is one, else one to wait for."""
+        """Chooses the next move of a task to another node, without starting it; None if no move helps.
+
+        Moves that spread a service come first, and among them those that may begin now. Then come moves that
+        even out the nodes' task counts.
+        """
         later = None
         for replicas in services:
             move = yield from balance.spreading_move(replicas)
@@ -188,7 +202,7 @@ class _Pass:
         return None
 
     def _awaited(self, replicas: Replicas) -> str:
-        """Says what has to happen before the service is rebalanced, if that may take long; else empty."""
+        """Returns a text like " until all its replicas run" if a rebalance may wait long; else empty."""
         are_up = all(is_running(task) or is_arriving(task) for task in replicas.tasks)
         if not are_up or len(replicas.tasks) != replicas.service.spec.mode.replicated.replicas:
             return " until all its replicas run"
@@ -222,6 +236,7 @@ def _has_predecessor(view: Tables, successor: pb.Task) -> bool:
 
 
 def _describe_failure(view: Tables, successor: pb.Task) -> str:
+    """Returns the message that says why a move has failed. `successor` is the move's new task."""
     old = view.tasks.get(successor.moves_from) or pb.Task()
     minutes = MOVE_TIME_MAX.total_seconds() / 60
     cause = (
@@ -255,7 +270,7 @@ def _move(tx: Transaction, planned: pb.Task, node_id: str, now: datetime) -> Non
 
 @edit
 def _note(tx: Transaction, planned: pb.Service, result: pb.RebalanceResult) -> None:
-    """Stores what the user's request waits for."""
+    """Stores `result` as the interim status of a rebalance request, unless it has ended or is superseded."""
     if (service := _still_requested(tx, planned)) is not None:
         with tx.edit(service) as changed:
             changed.rebalance_result.CopyFrom(result)
@@ -271,7 +286,7 @@ def _end(tx: Transaction, planned: pb.Service, result: pb.RebalanceResult) -> No
 
 
 def _still_requested(tx: Transaction, planned: pb.Service) -> pb.Service | None:
-    """Returns the service, unless its request has ended or a newer one has come."""
+    """Returns the stored service if it still has the same rebalance request as `planned`; else None."""
     service = tx.get(pb.Service, planned.id)
     if service is None or not service.HasField("rebalance_asked"):
         return None

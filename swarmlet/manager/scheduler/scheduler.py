@@ -61,6 +61,7 @@ class Scheduler:
         self._first_plan_at: datetime | None = None
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the scheduler's only key if the change may affect a pending task's placement; else none."""
         value = change.current
         if isinstance(value, (pb.Node, pb.VolumeClaim)):
             return [KEY]
@@ -83,6 +84,7 @@ class Scheduler:
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the scheduler's only key, which stands for one pass over all pending tasks."""
         return [KEY]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
@@ -174,7 +176,10 @@ def _may_wait_for_memory(context: _Pass, group: list[pb.Task]) -> set[str]:
 
 
 def _with_inherited(view: Tables, tasks: list[pb.Task]) -> Iterator[pb.Task]:
-    """Yields the tasks with their slots' unnamed volumes. Skips a task if such a volume awaits its claim."""
+    """Yields each task, or a copy with the anonymous volumes that it inherits from its slot's earlier tasks.
+
+    Skips a task while one of these volumes is not claimed yet.
+    """
     for task in tasks:
         if not keeps_unnamed(view, task):
             yield task
@@ -343,7 +348,11 @@ def _in_place(view: Tables, task: pb.Task, node_set: NodeSet, node_id: str = "")
 
 
 def _in_place_if_no_room(context: _Pass, chosen: Reservation, node_id: str = "") -> Reservation:
-    """Returns a reservation on the chosen node or, if that lacks memory, in the predecessor's place."""
+    """Returns a reservation to use instead of `chosen`: on the same node, unless that node lacks memory.
+
+    In that case the task reuses the resources of the task that it replaces, if it can. With `node_id`, it
+    does so only on that node.
+    """
     task = chosen.task
     account = chosen.account
     if task.desired_state != pb.TASK_STATE_READY or not context.room.is_judged(task):
@@ -439,7 +448,11 @@ def _turns(context: _Pass, task: pb.Task) -> Generator[None, None, dict[str, int
 
 
 def _in_place_instead(context: _Pass, chosen: Reservation, rejecting: Container[str]) -> Reservation:
-    """Swaps a reservation on a rejecting node for the predecessor's place, if possible; else keeps it."""
+    """Releases `chosen`, and returns a reservation that reuses the resources of the task's predecessor.
+
+    Keeps and returns `chosen` if that is impossible, or if the predecessor's node is in `rejecting`, the ids
+    of the nodes that have rejected similar tasks.
+    """
     old = predecessor_of(context.view, chosen.task)
     in_place = (
         None
@@ -473,7 +486,7 @@ def _is_explained(task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | Non
 
 
 def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Edit:
-    """Notes the booking in the node set, and returns the edit that assigns the task."""
+    """Records the reservation and its volumes' node for this pass, and returns an edit to assign the task."""
     node_id = reservation.account.node.id
     context.node_set.booked.append(reservation)
     context.bindings.plan(binding, node_id)
@@ -492,7 +505,11 @@ def _assign(
     left_volumes_on: str,
     now: datetime,
 ) -> None:
-    """Assigns the task to the reserved node and claims its volumes, unless the plan is outdated."""
+    """Assigns the task to the reserved node and claims its volumes, unless the plan is outdated.
+
+    The task also stores `takes_place_of`, the id of a task that has to stop first, and `left_volumes_on`, the
+    hostname of another node where its slot's data stays behind. Either may be empty.
+    """
     node = reservation.account.node
     task = tx.get(pb.Task, reservation.task.id)
     if task is None or task.status.state != pb.TASK_STATE_PENDING or not is_desired_up(task):

@@ -74,7 +74,10 @@ class Branch:
                 self._children[-1].tasks = sum(map(self._own_tasks, group))
 
     def grow(self, pipeline: Pipeline, now: datetime) -> Iterator[None]:
-        """Ranks the nodes, some at a time."""
+        """Ranks the nodes of this branch and its sub-branches, so that `take` can choose the best node.
+
+        Yields regularly, so that planning may pause.
+        """
         for child in self._children:
             yield from child.grow(pipeline, now)
         for number, account in enumerate(self._accounts, start=1):
@@ -105,7 +108,10 @@ class Branch:
         return reservation
 
     def _drop_unfit(self, pipeline: Pipeline) -> Iterator[None]:
-        """Removes nodes until the first one passes the filters. They get no task within this pass."""
+        """Drops the best-ranked node from this pass's candidates, until the best one passes the filters.
+
+        Yields regularly, so that planning may pause.
+        """
         while self._heap and not pipeline.passes(self._heap[0][1]):
             heapq.heappop(self._heap)
             if len(self._heap) % NODES_AT_A_TIME == 0:
@@ -128,7 +134,11 @@ class Branch:
         return not set(volume_names(self._task)).isdisjoint(account.node.description.volumes.names)
 
     def _handicap(self) -> tuple[float, bool]:
-        """Returns the turn of the branch's best node, and whether that node is impaired."""
+        """Returns a sort key from the branch's best node: its retry position, and whether it is impaired.
+
+        The position is 0 unless the node has rejected similar tasks, and infinite if no node is left. An
+        impaired node has a nearly full disk, or is unreachable.
+        """
         if self._children:
             return min(child._handicap() for child in self._children)
         if not self._heap:

@@ -99,6 +99,7 @@ class Trial:
         return task.id
 
     def end_task(self, task_id: str) -> None:
+        """Sets the task's state and desired state to SHUTDOWN in the trial's scratch copy of the state."""
         task = pb.Task()
         task.CopyFrom(self.view.tasks.get(task_id) or task)
         task.desired_state = pb.TASK_STATE_SHUTDOWN
@@ -106,7 +107,10 @@ class Trial:
         self._put(task)
 
     def reconcile(self, controller: Controller, keys: Iterable[Key]) -> Iterator[None]:
-        """Carries out the controller's plans for these keys, and for those that the plans name."""
+        """Plans each key once with the controller, and applies the edits to the trial's scratch state.
+
+        Keys that the plans queue are planned too. Yields between steps, so that the caller may pause.
+        """
         queue = list(keys)
         seen = set(queue)
         for key in queue:
@@ -139,6 +143,7 @@ class Trial:
                 yield
 
     def _apply(self, transaction: Transaction) -> None:
+        """Writes the transaction's changes to the trial's scratch copy of the state."""
         for change in transaction.changes:
             value = unwrap(change.object)
             if change.kind == pb.CHANGE_KIND_DELETE:
@@ -147,6 +152,7 @@ class Trial:
                 self._put(value)
 
     def _put(self, value: StoredObject) -> None:
+        """Increments the object's version, and stores the object in the trial's scratch copy of the state."""
         # The scheduler tells by the version whether a task has changed.
         value.version.index += 1
         self.view.table_for(value).put(value)

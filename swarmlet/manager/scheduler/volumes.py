@@ -98,7 +98,7 @@ class Bindings:
         self._located: dict[tuple[VolumeKey, str], str | _Undecided] = {}
 
     def of(self, task: pb.Task) -> Binding:
-        """Returns where the task's data lets it run."""
+        """Returns which node the task's volumes and paths require or prefer, or why the task has to wait."""
         binding = Binding()
         folders = folder_names(task.spec.container_spec)
         unclaimed_folders = []
@@ -142,7 +142,10 @@ class Bindings:
         return {node_id for replica, node_id in nodes.items() if replica != key.replica}
 
     def _preferred_node(self, task: pb.Task, folders: list[str]) -> str:
-        """The node of the folders' data or other users, also of those that this pass has just placed."""
+        """Returns the id of a node that has the project folders' data, or a task that uses them; else empty.
+
+        Tasks that this pass has just placed count too.
+        """
         if node_id := preferred_node(self._view, task):
             return node_id
         if task.node_id or has_replicas(self._view, task):
@@ -158,7 +161,10 @@ class Bindings:
         return [path for path in paths if locate_path(self._view, task, path, placement).is_shared]
 
     def _bind(self, binding: Binding, key: VolumeKey, claim: pb.VolumeClaim | None, task: pb.Task) -> None:
-        """Binds the task to the node of one volume or path. Raises _Undecided if the task has to wait."""
+        """Records in `binding` the node that has the volume or path `key`, if a node has it.
+
+        Raises _Undecided if the task has to wait, as when its data is being moved or is on two nodes.
+        """
         if claim is not None and is_moving(claim):
             target = self._view.hostname(claim.move.target_node_id)
             raise _Undecided(f"waits while its volume {key.name} is moved to {target}")
@@ -218,7 +224,11 @@ class Bindings:
         return location.node_id
 
     def _find(self, key: VolumeKey, task: pb.Task, released_id: str) -> str:
-        """Returns the id of the node with an unclaimed volume's data: `_locate`, cached by service."""
+        """Returns the id of the node with an unclaimed volume's data; empty if the volume is new.
+
+        Raises _Undecided in case of doubt. `released_id` is the node of the volume's released claim, if any.
+        The outcome is cached by volume and service.
+        """
         if (key, task.service_id) not in self._located:
             try:
                 self._located[key, task.service_id] = self._locate(key, task, released_id)
